@@ -80,9 +80,9 @@ lowest: $(UV) ## Run `make test` with the lowest versions that pyproject.toml al
 	$(RESOLVE) --python $(PYTHON) --upgrade --resolution lowest-direct --output-file build/lowest.lock
 	AGENTBOOK_ALL_PARTS=1 AGENTBOOK_IGNORE_OUTPUTS=1 $(MAKE) test VENV=build/lowest LOCK=build/lowest.lock
 
-KERNELS ?= 6.31 7.3
-kernels: setup ## Test a run's handle on the older ipykernel versions in KERNELS.
-	AGENTBOOK_KERNELS='$(KERNELS)' $(BIN)/python -m pytest $(ARGS) tests/notebook/test_handles.py
+KERNELS ?= 6.17 6.31 7.3
+kernels: setup ## Test handles and waiting cells on the older ipykernel versions in KERNELS.
+	AGENTBOOK_KERNELS='$(KERNELS)' $(BIN)/python -m pytest $(ARGS) tests/notebook/test_handles.py tests/notebook/test_waiting_cells.py
 
 PORTABLE := $(wildcard tests/unit/base/codec/test_*.py) tests/unit/durable/journal/test_error_locations.py \
 	$(patsubst %,tests/live/%.py,jetstream/test_embedded jetstream/test_store crashlab/test_demo book/test_run) \

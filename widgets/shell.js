@@ -12,7 +12,8 @@ const KEY_EVENTS = ["keydown", "keyup", "keypress"];
 
 const kept = new Map(); // model key -> the updates since its newest snapshot
 
-// Buffer a model's updates from its creation, which precedes all its views.
+// Buffer a model's updates from its creation, which precedes all its views. Tell the kernel that this script has loaded,
+// and again whenever a waiting cell asks whether a click would arrive.
 /** @param {ab.Model} model */
 export function keep(model) {
   const key = model.get("key");
@@ -28,8 +29,15 @@ export function keep(model) {
     kept.delete(key);
   };
   kept.set(key, messages);
+  const greet = () => model.send({ type: "here" });
+  const reply = ({ type }) => type === "ping" && greet();
   model.on("msg:custom", hear);
-  return forget;
+  model.on("msg:custom", reply);
+  greet();
+  return () => {
+    model.off("msg:custom", reply);
+    forget();
+  };
 }
 
 /** @type {<M extends ab.Message>(model: ab.Model<M>) => M[]} */
@@ -158,7 +166,7 @@ function keepSaved(model) {
   if (!notebook?.cells) return () => {};
   const check = () => {
     const copy = savedCopy(notebook, model.get("key"));
-    if (copy && copy.number < model.get("saves")) model.send({ type: "saved" });
+    if (copy && copy.number < model.get("saves")) model.send({ type: "saved", place: copy.place });
   };
   /** @param {ab.Message & { data?: object }} message */
   const write = ({ type, data }) => {
@@ -176,11 +184,11 @@ function keepSaved(model) {
 
 /** @param {ab.Notebook} notebook @param {string} key */
 function savedCopy(notebook, key) {
-  const marker = new RegExp(`^<div class="agentbook-saved agentbook-of-${key} agentbook-save-(\\d+)`);
+  const marker = new RegExp(`^<div class="agentbook-saved agentbook-of-${key} agentbook-save-(\\d+) agentbook-place-(\\d+)`);
   for (const { outputs } of notebook.cells) {
     for (let index = 0; index < (outputs?.length ?? 0); index += 1) {
       const found = marker.exec(outputs.get(index).data["text/html"]);
-      if (found) return { outputs, index, number: Number(found[1]) };
+      if (found) return { outputs, index, number: Number(found[1]), place: Number(found[2]) };
     }
   }
   return undefined;

@@ -36,6 +36,7 @@ from agentbook.book.commands.options import ResumeFilters, TypedApproval, TypedF
 from agentbook.book.commands.typed_answers import TypedText
 from agentbook.book.forks import forking
 from agentbook.book.listings import DEFAULT_LIMIT
+from agentbook.book.live.call_log import showing_calls
 from agentbook.book.reading.export import load
 from agentbook.book.run import execute, next_steps
 from agentbook.cli.output import (
@@ -50,7 +51,6 @@ from agentbook.cli.output import (
     short_duration,
     with_book,
 )
-from agentbook.cli.watching import showing_calls
 from agentbook.cli.worker import one_definition
 from agentbook.durable.journal.records import Commit, Pause, Record
 from agentbook.durable.runs import storage

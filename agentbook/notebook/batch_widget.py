@@ -46,7 +46,13 @@ class BatchWidget(RunTableWidget):
         """Display the card, and return the function that refreshes it."""
         self.display(self._bundle)
         self.refresh()
-        return self.refresh
+        return self._refresh_for_cell
+
+    def _refresh_for_cell(self) -> None:
+        self.refresh()
+        # The waiting cell itself makes the last refresh.
+        if threading.current_thread() is threading.main_thread():
+            self.save_as_output(self._bundle)
 
     def _first_copy(self) -> Mapping[str, object]:
         return self._bundle

@@ -3,19 +3,29 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import os
+from concurrent import futures
+from concurrent.futures import Future
 
 from IPython.core.error import UsageError
+from rich.console import Console
 
 from agentbook.agents.worker.tries import EARLIER_TRY
 from agentbook.base.errors import AgentbookError
 from agentbook.base.notices import echo
 from agentbook.book import Run
+from agentbook.book.live.call_log import showing_calls
+from agentbook.book.reading.outcome import until_done_or_asking
 from agentbook.book.run import snapshot_of
-from agentbook.book.runtime.loop_thread import detached, interrupted, waiting_for_book
+from agentbook.book.runtime.loop_thread import awaited, detached, interrupted, process_kind, waiting_for_book
+from agentbook.book.waiting.waiting_cells import waiting_in_cell
+from agentbook.durable.runs.pending import ASKING
 from agentbook.notebook.cell_messages import answer_to, has_moved_on
 from agentbook.notebook.cell_requests import is_unattended
 from agentbook.notebook.laboratory import laboratory
-from agentbook.notebook.widgets import RunCard, settle
+from agentbook.notebook.widgets import RunCard
+from agentbook.views.run_head import AT_WORK
 from agentbook.views.untrusted_text import sentence
 
 _SHOWN_SECONDS = 5.0
@@ -48,40 +58,75 @@ async def _fail_if_a_try_asks(run: Run) -> None:
             )
 
 
+async def _has_question(run: Run) -> bool:
+    """Wait until a run has stopped, and return whether it has done so for an approval or an answer."""
+    core = run.book.core
+    await awaited(core.service.submit(until_done_or_asking(core.connection, run.id)), detached(run.id))
+    return any(item.kind in ASKING for item in await asyncio.to_thread(run.pending, 0))
+
+
 async def shown_until_it_ends(card: RunCard, *, waits: bool = True) -> object:
     """Show a card until its message is answered, and return the answer. With ``%crash``, return after the crash."""
     run = card.run
-    shown = card.show()
     if not waits:
+        card.show()
         return None
     # What a later cell has done to the run must not block or fail this cell in the next Run All.
     is_rerun = card.found != "new" and not laboratory.watches(run)
     if card.message is not None and is_rerun and has_moved_on(run, card.message):
+        card.show()
         return answer_to(run, card.message)
     if run.status == "cancelled":
+        card.show()
         return None
+    shown = card.show(waits=True)
     try:
-        with waiting_for_book():
-            report = await _fault_report(run)
-        if report is not None:
-            echo(report)
-            if run.status in ("running", "rolling_back"):
-                await asyncio.wait([asyncio.wrap_future(shown)], timeout=_SHOWN_SECONDS)
-                return None
-        if is_unattended():
-            with waiting_for_book():
-                await _fail_if_a_try_asks(run)
-        latest_answer = await run
-        if card.message is None:
-            return latest_answer
-        return answer_to(run, card.message, latest_answer)
+        with waiting_in_cell(run):
+            if process_kind() == "kernel":
+                return await _wait_in_kernel(card, shown)
+            return _wait_in_terminal(card, shown)
     except AgentbookError as error:
         raise UsageError(str(error)) from None
     except (asyncio.CancelledError, KeyboardInterrupt):
         # Only the stop button cancels a cell, and it may have been pressed before `await run` started.
         raise interrupted(detached(run.id)) from None
-    finally:
-        if run.info.status not in ("running", "rolling_back"):
-            # Update the output before the cell ends: tools that execute notebooks drop later updates.
-            await asyncio.wait([asyncio.wrap_future(shown)], timeout=_SHOWN_SECONDS)
-            await asyncio.wait([asyncio.wrap_future(settle(run))], timeout=_SHOWN_SECONDS)
+
+
+async def _wait_in_kernel(card: RunCard, shown: Future[None]) -> object:
+    run = card.run
+    with waiting_for_book():
+        report = await _fault_report(run)
+    if _has_crashed(run, report, shown):
+        return None
+    if "VOILA_KERNEL_ID" in os.environ:
+        # The visitor can answer in the card, but only once all cells have ended.
+        if await _has_question(run):
+            return None
+    elif is_unattended():
+        with waiting_for_book():
+            await _fail_if_a_try_asks(run)
+    return _answer(card, await run)
+
+
+def _wait_in_terminal(card: RunCard, shown: Future[None]) -> object:
+    """Block, because Ctrl-C does not end an ``await`` in IPython's terminal: it only stops the event loop."""
+    run = card.run
+    with showing_calls(run, Console()):
+        if _has_crashed(run, laboratory.wait_for_fault(run, math.inf), shown):
+            return None
+        return _answer(card, run.wait())
+
+
+def _has_crashed(run: Run, report: str | None, shown: Future[None]) -> bool:
+    """Print the report of a fault. If that has left the run without a holder, wait until the card says so."""
+    if report is None:
+        return False
+    echo(report)
+    if run.status not in AT_WORK:
+        return False
+    futures.wait([shown], _SHOWN_SECONDS)
+    return True
+
+
+def _answer(card: RunCard, latest: object) -> object:
+    return latest if card.message is None else answer_to(card.run, card.message, latest)

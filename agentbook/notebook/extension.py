@@ -17,7 +17,7 @@ from agentbook.notebook.live_widgets import widget_of
 from agentbook.notebook.magic_lines import await_magics, keep_question_marks
 from agentbook.notebook.magics import MAGICS
 from agentbook.notebook.tool_output import capture, release
-from agentbook.notebook.widgets import RunCard, settle
+from agentbook.notebook.widgets import RunCard, cards_of_cell, find_card, save_after_wait
 
 if TYPE_CHECKING:
     from IPython.core.interactiveshell import ExecutionInfo, ExecutionResult, InteractiveShell
@@ -35,7 +35,7 @@ def load(shell: InteractiveShell) -> None:
     shell.events.register("pre_run_cell", _before_cell)
     shell.events.register("post_run_cell", _after_cell)
     shell.events.register("post_run_cell", _define_book)
-    live_views.update(widget=widget_of, settle=settle)
+    live_views.update(widget=widget_of, waited=save_after_wait, find_card=find_card)
     capture(shell)
     debug_magic.extend(shell)
 
@@ -59,6 +59,7 @@ def unload(shell: InteractiveShell) -> None:
 
 def _before_cell(info: ExecutionInfo) -> None:
     note_cell(info.raw_cell or "")
+    cards_of_cell.clear()
 
 
 def _define_book(_: object) -> None:

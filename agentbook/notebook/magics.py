@@ -306,8 +306,9 @@ class RunMagics(AgentbookMagics):
             request.record(run.id, _LEFT_ELSEWHERE)
         # The live holder may be this kernel, which takes a queued task as soon as it has adopted the run.
         is_adopted = result.value == "viewing" and not was_here and _belongs_here(run)
+        only_waits = result.value == "viewing" and was_here and args.wait
         # The card shows these outcomes, and `_shown` reports a missing worker.
-        if not is_adopted and result.value not in ("dispatched", "ended"):
+        if not (is_adopted or only_waits) and result.value not in ("dispatched", "ended"):
             echo(result.text)
         return self._shown(run, args)
 

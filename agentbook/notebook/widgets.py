@@ -2,7 +2,8 @@
 """The widgets that display runs below a cell. Only this module uses anywidget and traitlets, which are untyped.
 
 Each display is two outputs: the live widget, and a static HTML copy for saved notebooks. They cannot share one output,
-because JupyterLab prefers the widget even without a kernel, and then shows "Loading widget…" forever.
+because JupyterLab prefers the widget even without a kernel, and then shows "Loading widget…" forever. A wait ends with
+a new output for the copy (internals/notebook.md, Saved notebooks).
 """
 
 from __future__ import annotations
@@ -12,9 +13,12 @@ import threading
 import uuid
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from concurrent import futures
 from concurrent.futures import Future
+from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import KW_ONLY, dataclass, replace
+from html import escape
 from typing import Any, Self
 from weakref import WeakKeyDictionary
 
@@ -25,7 +29,7 @@ from IPython.display import display
 from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.reloading import outdated_tools
 from agentbook.base import system
-from agentbook.base.errors import RunNotFound, UsageError
+from agentbook.base.errors import AgentbookError, RunNotFound, UsageError
 from agentbook.base.ids import first_try, try_number
 from agentbook.base.notices import NO_TYPESETTING
 from agentbook.book import Book, Run
@@ -42,39 +46,80 @@ from agentbook.book.live.presenters import (
 )
 from agentbook.book.reading.export import LoadedRun
 from agentbook.book.runtime.definitions import variables_named
+from agentbook.book.runtime.loop_thread import process_kind
 from agentbook.book.runtime.marimo_cells import CellThread, append_output, in_marimo_page
 from agentbook.book.starting import Starter
 from agentbook.book.tries import CurrentCode, newest_try
 from agentbook.book.waiting import front_end
+from agentbook.book.waiting.prompts import CardPlace
 from agentbook.durable.journal.records import timestamp
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
-from agentbook.views import messages
+from agentbook.views import messages, words
 from agentbook.views.card import Found, Frame, TabName, for_execution
 from agentbook.views.chat import display as chat_display
 from agentbook.views.chat.exchanges import exchange_of, frame_below_cell
 from agentbook.views.dashboard import RunQuery
 from agentbook.views.graph import run_graph as graph
 from agentbook.views.html import stylesheet
+from agentbook.views.run_head import AT_WORK
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.widget_sources import module
 
 _LONG_RUN = 2000  # records
+_SAVE_SECONDS = 5.0
+_PING_SECONDS = 2.0
+_LOAD_SECONDS = 10
 _SAVED = "agentbook-saved"
+_PLACE = "agentbook-place"  # counts the outputs that the static copy has had, from 0
 _OUTPUT = ".jp-OutputArea-child"
 # A live view hides its static copy (widgets/shell.js). These rules hide JupyterLab's "Loading widget…" when there is no
 # live view, and give the copy the same width.
 _IN_JUPYTERLAB = (
-    f"{_OUTPUT}:not(:has(.agentbook-run)):has(+ {_OUTPUT} .{_SAVED}){{display:none}}"
+    f"{_OUTPUT}:not(:has(.agentbook-run)):has(+ {_OUTPUT} .{_PLACE}-0){{display:none}}"
     ".jp-RenderedHTMLCommon:has(.agentbook-run){padding-right:0}"
 )
-_NOT_DRAWN = '<div class="ab-talk ab-dim">The graph is saved once the run waits or ends.</div>'
+_NOT_DRAWN = '<div class="ab-talk ab-dim">The graph is drawn once the run waits or ends.</div>'
+_NO_SCRIPT = (
+    "<p><b>The live card's script did not load when this cell ran, so this is a static copy.</b> Install anywidget "
+    "where the Jupyter server runs, or allow the editor to download widgets, and reload the page. Until then, use "
+    "<code>--wait</code>, <code>%followup</code> and <code>%approve</code>.</p>"
+)
 
 _drawings: dict[asyncio.Task[None], RunViews] = {}
 _live: WeakKeyDictionary[Book, LiveRuns] = WeakKeyDictionary()
 _users = Counter[RunViews | LiveRuns]()
 """How many open widgets share each follower. The last one closes it."""
 _sharing = threading.Lock()
+
+cards_of_cell: list[CardWidget] = []
+"""The cards that the running cell has displayed."""
+
+
+class _Script:
+    """Whether the front end can load the widgets' scripts. A script that has loaded sends a message."""
+
+    def __init__(self) -> None:
+        self.has_loaded: bool | None = None
+
+    async def expect(self, cell: front_end.KernelCell) -> None:
+        """Conclude that no script loads if none is heard while the kernel is free. A program loads none anyway."""
+        free_seconds = 0
+        while self.has_loaded is None and cell.allows_input:
+            if free_seconds >= _LOAD_SECONDS:
+                self.note(has_loaded=False)
+            await asyncio.sleep(1)
+            free_seconds = 0 if cell.is_kernel_busy else free_seconds + 1
+
+    def note(self, *, has_loaded: bool) -> None:
+        was_missing = self.has_loaded is False
+        self.has_loaded = has_loaded
+        if was_missing or not has_loaded:
+            for widget in _widgets():
+                widget.save_again()
+
+
+_script = _Script()
 
 
 class LiveWidget(anywidget.AnyWidget):
@@ -107,7 +152,11 @@ class LiveWidget(anywidget.AnyWidget):
         elif not isinstance(handle, LoadedRun):
             self._service = handle.book.core.service
         self._cell = copy_context()
-        self._saved: dict[str, object] = {}
+        self._saved: Mapping[str, object] = {}
+        self._saving = threading.Lock()
+        self._place = 0
+        self._text_in_output: object = None  # of the static copy, in a front end that loses updates
+        self._greeted = asyncio.Event()
         self._copies: dict[object, object] = {}
         self.on_msg(lambda _, message, __: self.receive(message))
         front_end.widgets[key] = self
@@ -176,9 +225,11 @@ class LiveWidget(anywidget.AnyWidget):
             self.save(saved)
             append_output(self)
             return
-        # A viewer without widgets would otherwise show the widget's plain text above the static copy.
-        display({**self._repr_mimebundle_(), "text/html": "<span></span>"}, raw=True)
-        display(self._marked(saved, self.saves), raw=True, display_id=self.key)
+        if _is_kernel():
+            # A console, or a viewer without widgets, shows only the static copy.
+            display({**self._repr_mimebundle_(), "text/html": "<span></span>", "text/plain": ""}, raw=True)
+        with self._saving:
+            self._display_copy(saved, self.saves)
         # Updates go to the cell named by the context, and the task that follows the run may predate this cell.
         self._cell = copy_context()
 
@@ -189,30 +240,68 @@ class LiveWidget(anywidget.AnyWidget):
         if self._marimo is not None:
             self.exported = str(saved["text/html"])
             return
-        self._saved = self._marked(saved, self.saves + 1)
-        self._cell.run(display, self._saved, raw=True, display_id=self.key, update=True)
-        self.saves += 1  # a reloaded page ignores the update, and then requests the copy (`keepSaved` in shell.js)
+        with self._saving:
+            self._saved = saved
+            self._update_output(self._marked(self.saves + 1, self._place))
+            self.saves += 1  # a reloaded page ignores the update, and then requests the copy (`keepSaved` in shell.js)
 
-    def _marked(self, saved: Mapping[str, object], number: int) -> dict[str, object]:
-        inside = f"<style>{_IN_JUPYTERLAB}</style>{saved['text/html']}"
-        classes = f"{_SAVED} agentbook-of-{self.key} agentbook-save-{number}"
-        return {**saved, "text/html": f'<div class="{classes}">{inside}</div>'}
+    def save_again(self) -> None:
+        if self._saved:
+            self.save(self._saved)
+
+    def save_as_output(self, saved: Mapping[str, object]) -> None:
+        """Move the static copy to a new output of the running cell, unless it was displayed with this text.
+
+        Some front ends lose updates, and a console cannot show them.
+        """
+        with self._saving:
+            if self._marimo is not None or saved["text/plain"] == self._text_in_output:
+                return
+            emptied = f'<div class="{_PLACE}-{self._place}"><style>{_IN_JUPYTERLAB}</style></div>'
+            self._update_output({"text/html": emptied, "text/plain": ""})
+            self._place += 1
+            self._display_copy(saved, self.saves + 1)
+            self.saves += 1
+
+    def _display_copy(self, saved: Mapping[str, object], number: int) -> None:
+        self._saved = saved
+        self._text_in_output = saved["text/plain"]
+        display(self._marked(number, self._place), raw=True, display_id=f"{self.key}-{self._place}")
+
+    def _update_output(self, bundle: Mapping[str, object]) -> None:
+        if _is_kernel():  # a terminal would print it, into whatever the user is typing
+            self._cell.run(display, bundle, raw=True, display_id=f"{self.key}-{self._place}", update=True)
+
+    def _marked(self, number: int, place: int) -> dict[str, object]:
+        own = f"agentbook-of-{self.key}"
+        style = _IN_JUPYTERLAB
+        if place:  # the update that empties the previous output may be lost
+            style += f".{own}.{_PLACE}-{place - 1}{{display:none}}"
+        classes = f"{_SAVED} {own} agentbook-save-{number} {_PLACE}-{place}"
+        notice = _NO_SCRIPT if _script.has_loaded is False else ""
+        html = f'<div class="{classes}"><style>{style}</style>{notice}{self._saved["text/html"]}</div>'
+        return {**self._saved, "text/html": html}
 
     def receive(self, message: dict[str, object]) -> None:
         """Handle a front-end message, unless its copy has already arrived on the other channel."""
+        _script.note(has_loaded=True)
         token = message.pop("copy", None)
         if token is None or self._copies.setdefault(token, message) is message:
             self._on_message(self, message, None)
 
     def _on_message(self, _: object, message: dict[str, object], __: object) -> None:
         # The kernel may call this on any thread.
+        if message.get("type") == "here":
+            with suppress(RuntimeError):  # the book is closed
+                self._service.loop.call_soon_threadsafe(self._greeted.set)
+            return
         if message.get("type") == "saved":
-            self._start(self._send_saved(), message)
+            self._start(self._send_saved(int(str(message.get("place", 0)))), message)
         else:
             self._start(self._answer(message), message)
 
-    async def _send_saved(self) -> None:
-        self.send({"type": "saved", "part": "saved", "data": self._saved})
+    async def _send_saved(self, place: int) -> None:
+        self.send({"type": "saved", "part": "saved", "data": self._marked(self.saves, place)})
 
     async def _answer(self, message: dict[str, object]) -> None:
         """Handle a front-end message on the service loop."""
@@ -243,6 +332,7 @@ class CardWidget(LiveWidget):
             handle, name, ["chat", "comparison", "graph", "timeline"], ["timeline.css", "chat.css", "card.css"]
         )
         self._displayed = False
+        self._first_save: Future[None] | None = None
         self._held_back: object = None  # the request id of the message that got a warning
         self._drawing = asyncio.Lock()
         self._graph: dict[object, str] = {}  # the latest drawing, by the state that it shows
@@ -260,8 +350,18 @@ class CardWidget(LiveWidget):
     def __repr__(self) -> str:
         return "<live card>"
 
-    def show(self) -> Future[None]:
-        return self._show_with(self.display)
+    def show(self, *, waits: bool = False) -> Future[None]:
+        self._first_save = self._show_with(self._display_before_wait if waits else self.display)
+        if self._marimo is None:
+            cards_of_cell.append(self)
+        if _script.has_loaded is None and _is_kernel():
+            _submit(self._card.run, _script.expect(front_end.KernelCell()))
+        return self._first_save
+
+    def _display_before_wait(self, saved: Mapping[str, object]) -> None:
+        chat = self._chat()
+        is_recorded = self._card.found != "new" and chat.frame.is_finished and not _is_working(chat)
+        self.display(saved if is_recorded else _placeholder(self._card.run.id))
 
     def as_output(self) -> Self:
         self._show_with(self.save)
@@ -284,6 +384,28 @@ class CardWidget(LiveWidget):
             self._service.call(self._save_with_graph)
         return self._keep_saved()
 
+    def shows(self, run: Run) -> bool:
+        """Return whether the card is displayed, and shows this run or has done so."""
+        is_displayed = self._displayed and self.comm is not None
+        return is_displayed and self._service is run.book.core.service and run.id in self._messages
+
+    def save_after_wait(self) -> None:
+        run = self._card.run
+        if self._first_save is not None and run.info.status not in AT_WORK:
+            futures.wait([self._first_save], _SAVE_SECONDS)
+            futures.wait([_submit(run, _until_drawn(run, self._views.live.over()))], _SAVE_SECONDS)
+        else:
+            self._service.call(read_now, self._views.timeline, self._views.chat)
+        self.save_as_output(self._static())
+
+    async def takes_clicks(self) -> bool:
+        """Return whether the card's script has loaded, and the kernel reads its messages now."""
+        self._greeted.clear()
+        self.send({"type": "ping", "part": "shell"})
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._greeted.wait(), _PING_SECONDS)
+        return self._greeted.is_set()
+
     def _keep_saved(self) -> Future[None]:
         run = self._card.run
         return _submit(run, _until_drawn(run, self._views.chat.on_idle(self._save_soon)))
@@ -297,7 +419,8 @@ class CardWidget(LiveWidget):
         task.add_done_callback(report)
 
     async def _save_with_graph(self) -> None:
-        if self._saves_only_chat:
+        is_terminal = self._marimo is None and not _is_kernel()
+        if self._saves_only_chat or is_terminal:
             return
         async with self._drawing:
             timeline = self._views.timeline.timeline
@@ -316,10 +439,12 @@ class CardWidget(LiveWidget):
 
     def _static(self) -> dict[str, object]:
         chat = replace(self._chat(), frame=self._frame())
-        if self._saves_only_chat:
-            return {"text/html": chat_display.render_html(chat, {}), "text/plain": str(chat)}
-        timeline = self._views.timeline.timeline
         text = str(chat)
+        if _is_working(chat):
+            text += f"\n\n{words.how_to_see_the_answer(self._card.run.id)}"
+        if self._saves_only_chat:
+            return {"text/html": chat_display.render_html(chat, {}), "text/plain": text}
+        timeline = self._views.timeline.timeline
         if chat.frame.tab == "timeline" or chat.frame.eventful:
             text += f"\n\n{timeline}"
         drawing = self._graph.get(_state_of(timeline), _NOT_DRAWN)
@@ -459,9 +584,13 @@ class RunCard:
     typed: str | None = None
     tab: TabName = "chat"
 
-    def show(self) -> Future[None]:
-        """Display the card. The future completes once the run is idle and the static copy is up to date."""
-        return CardWidget(self).show()
+    def show(self, *, waits: bool = False) -> Future[None]:
+        """Display the card. The future completes once the run is idle and the static copy is up to date.
+
+        Args:
+            waits: True if the cell will wait for the run, and so ends with `save_after_wait`.
+        """
+        return CardWidget(self).show(waits=waits)
 
     def _ipython_display_(self) -> None:
         self.show()
@@ -470,12 +599,47 @@ class RunCard:
         return CardWidget(self).as_output()
 
 
-def settle(run: Run) -> Future[None]:
-    """Return a future that completes once the run has stopped and the static copies of its widgets are up to date."""
-    shown = _views.get(run.book, {}).get(run.id)
-    if shown is None:
-        return _submit(run, asyncio.sleep(0))
-    return _submit(run, _until_drawn(run, shown.live.over()))
+def save_after_wait(run: Run) -> None:
+    """Put the current state of a run into the outputs of the running cell, if that has displayed its card."""
+    cards = [card for card in cards_of_cell if card.shows(run)]
+    if cards:
+        with suppress(AgentbookError):  # the book is closed or unreachable, which the wait has reported
+            cards[-1].save_after_wait()
+
+
+async def find_card(run: Run) -> CardPlace | None:
+    """Return where the user can answer a question of a run in its card, or None if no click would arrive.
+
+    Ask the cards, because the causes are many: a blocking cell, ipykernel before 7.4, a console, a missing script.
+    """
+    if not _is_kernel():
+        return None
+    cards = [card for card in _widgets() if isinstance(card, CardWidget) and card.shows(run)]
+    replies = await asyncio.gather(*(card.takes_clicks() for card in cards))
+    live = [card for card, has_replied in zip(cards, replies, strict=True) if has_replied]
+    if not live:
+        return None
+    return "in this cell" if any(card in cards_of_cell for card in live) else "elsewhere"
+
+
+def _is_working(chat: chat_display.Chat) -> bool:
+    return chat.frame.tone == "busy" or any(queued.open for queued in chat.queue)
+
+
+def _widgets() -> list[LiveWidget]:
+    # `values` fails if another thread creates a widget meanwhile.
+    widgets = [reference() for reference in front_end.widgets.valuerefs()]
+    return [widget for widget in widgets if widget is not None]
+
+
+def _is_kernel() -> bool:
+    return process_kind() == "kernel"
+
+
+def _placeholder(run: str) -> dict[str, object]:
+    """Return the static copy of a card whose cell waits. It remains only if the kernel dies, or in an earlier save."""
+    text = f"Waiting for run {run}…"
+    return {"text/html": f"<p>{escape(text)} If this cell is no longer running, run it again.</p>", "text/plain": text}
 
 
 async def _until_drawn(run: Run, idle: Coroutine[Any, Any, None]) -> None:

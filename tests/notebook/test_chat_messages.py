@@ -338,8 +338,9 @@ def test_callback_exception_is_sent_to_the_widget(talk):
 def test_chat_of_a_run_shows_a_live_view_with_a_static_one(talk):
     start(talk, "greeter", "static-chat")
     talk.value("await book.get('static-chat')")
-    live, saved = talk.execute("%chat static-chat").displays
-    assert live["data"]["text/plain"] == "<live card>"
+    cell = talk.execute("%chat static-chat")
+    _, saved = cell.displays
+    assert cell.cards
     assert set(saved["data"]) == {"text/html", "text/plain"}
     for text in saved["data"].values():
         assert "You said: static-chat" in text
@@ -348,9 +349,5 @@ def test_chat_of_a_run_shows_a_live_view_with_a_static_one(talk):
 
 def test_a_run_is_one_card(talk):
     cell = talk.execute("%%turn talker --run first --conversation --wait\nfirst")
-    plain = [each["data"]["text/plain"] for each in cell.displays]
-    assert plain[0] == "<live card>"
-    assert len(plain) == 2
-    # The static copy has the answer before the cell ends.
-    updates = [each.content["data"]["text/plain"] for each in cell.outputs if each.kind == "update_display_data"]
-    assert any("heard first" in text for text in updates)
+    assert len(cell.cards) == 1
+    assert sum("heard first" in shown["data"]["text/plain"] for shown in cell.displays) == 1

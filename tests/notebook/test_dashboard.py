@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import count
 
 import pytest
+from support.kernels import WIDGET
 
 numbers = count()
 
@@ -42,7 +43,7 @@ def test_book_displays_a_dashboard_with_a_static_copy(kernel):
         cell = kernel.execute(code)
         live, saved = cell.displays
         assert cell.dashboard
-        assert live["data"]["text/plain"] == "<Book open>"
+        assert WIDGET in live["data"]
         assert "agentbook-saved" in saved["data"]["text/html"]
         assert saved["data"]["text/plain"].startswith("runs · ")
 

@@ -27,8 +27,8 @@ def order_in(prompt):
 
 
 def saved_card(cell):
-    updates = [output for output in cell.outputs if output.kind == "update_display_data"]
-    return updates[-1].content["data"]["text/plain"]
+    """Return the text of the card in a front end that loses updates."""
+    return cell.displays[-1]["data"]["text/plain"]
 
 
 def test_lists_of_runs_count_the_turns_of_a_block(kernel, run):
@@ -105,7 +105,7 @@ def test_the_card_shows_the_latest_try_as_finished(kernel, run):
 def test_a_loop_shows_three_cards_and_a_batch_none(kernel, run):
     define = f"def row(name):\n    with journaled({run!r} + name): return ask(name)\n"
     loop = kernel.execute(define + "for name in 'abcde': row(name)")
-    assert sum(shown["data"]["text/plain"] == "<live card>" for shown in loop.displays) == 3
+    assert len(loop.cards) == 3
     assert loop.text == "5 blocks · 0 requests replayed · 5 sent · 2 more runs in book.runs()\n"
     batch = kernel.execute(
         f"import agentbook; book.map(agentbook.FunctionAgent(row), ['f'], name={run!r}, progress=False);"

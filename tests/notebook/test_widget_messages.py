@@ -84,7 +84,7 @@ def test_widget_is_followed_by_a_static_copy(kernel):
     widget, saved, *_ = cell.displays
     assert set(widget["data"]) == {"application/vnd.jupyter.widget-view+json", "text/html", "text/plain"}
     assert widget["data"]["text/html"] == "<span></span>"
-    assert widget["data"]["text/plain"] == "<live card>"
+    assert widget["data"]["text/plain"] == ""
     assert set(saved["data"]) == {"text/html", "text/plain"}
     for text in saved["data"].values():
         assert "static" in text
@@ -100,15 +100,3 @@ def test_widget_is_followed_by_a_static_copy(kernel):
 
 def is_update(heard, place):
     return heard.kind == "update_display_data" and heard.content["transient"]["display_id"] == place
-
-
-def test_a_run_that_waits_shows_its_end_in_its_own_cell(kernel):
-    """Tools that execute notebooks drop what comes after a cell has ended."""
-    kernel.open_gate("own-cell")
-    cell = kernel.execute("%%turn holder --run own-cell --wait\nown-cell")
-    kinds = [message.kind for message in list(kernel.heard) if message.parent == cell.message]
-    assert [kind for kind in kinds if kind in ("update_display_data", "status")][-2:] == [
-        "update_display_data",
-        "status",
-    ]
-    assert cell.answer == "done"

@@ -23,6 +23,7 @@ from support.deadlines import DEADLINE
 
 TESTS = Path(__file__).parents[1]
 WIDGET = "application/vnd.jupyter.widget-view+json"
+_CARDS = "Card|Laboratory"
 OUTPUTS = ("stream", "display_data", "update_display_data", "execute_result", "error", "clear_output")
 
 
@@ -313,18 +314,17 @@ class Cell:
     @property
     def widget(self) -> str:
         """The comm of the timeline that it shows; in a card, with its part."""
-        in_card = any(each["data"]["text/plain"] == "<live card>" for each in self.displays)
-        return f"{self.chat}/timeline" if in_card else self._comm("<Run ")
+        return f"{self.chat}/timeline" if self.cards else self._comm("LoadedRunView")
 
     @property
     def batch(self) -> str:
         """The comm of the batch's card that it shows."""
-        return self._comm("<live batch>")
+        return self._comm("BatchCard")
 
     @property
     def dashboard(self) -> str:
         """The comm of the dashboard that it shows."""
-        return self._comm("<Book ")
+        return self._comm("Dashboard")
 
     @property
     def graph(self) -> str:
@@ -334,14 +334,25 @@ class Cell:
     @property
     def chat(self) -> str:
         """The comm of the chat that it shows."""
-        return self._comm("<live card>")
+        return self._comm(_CARDS)
 
     @property
     def laboratory(self) -> str:
         """The comm of the crash laboratory's bar that it shows."""
-        return f"{self._comm('<crash laboratory>')}/laboratory"
+        return f"{self.chat}/laboratory"
 
-    def _comm(self, begins: str) -> str:
-        widgets = [each["data"] for each in self.displays if WIDGET in each["data"]]
-        (shown,) = (data[WIDGET] for data in widgets if data["text/plain"].startswith(begins))
-        return shown["model_id"]
+    @property
+    def cards(self) -> list[str]:
+        """The comms of the cards that it shows."""
+        return self._comms(_CARDS)
+
+    def _comm(self, module: str) -> str:
+        (comm,) = self._comms(module)
+        return comm
+
+    def _comms(self, module: str) -> list[str]:
+        """The comms of its widgets whose script defines this class."""
+        opened = [each.content for each in list(self.kernel.heard) if each.kind == "comm_open"]
+        scripts = {each["comm_id"]: each["data"]["state"].get("_esm", "") for each in opened}
+        shown = [each["data"][WIDGET]["model_id"] for each in self.displays if WIDGET in each["data"]]
+        return [comm for comm in shown if re.search(rf"export default .*rendering\((?:{module})\)", scripts[comm])]

@@ -175,9 +175,16 @@ test("of what was told too long ago nothing is kept: a view asks", () => {
   const { id: _, ...told } = read("chat");
   model.tell(told);
   for (let seq = 100; seq < 2200; seq += 1) model.tell({ type: "entry", entry: entry(seq, "x") });
-  assert.equal(model.heard.size, 0);
+  assert.equal(model.heard.size, 1, "only the listener for pings remains");
   chat.render({ model, el: document.createElement("div") });
   assert.equal(model.last("snapshot").type, "snapshot");
+});
+
+test("a script greets the kernel when it has loaded, and again at each ping", () => {
+  const model = new ChatModel();
+  chat.initialize({ model });
+  model.tell({ type: "ping", part: "shell" });
+  assert.deepEqual(model.sent, [{ type: "here" }, { type: "here" }]);
 });
 
 test("enter steers while the run works, and the text stays until it is stored", () => {

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from concurrent import futures
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -18,7 +17,6 @@ from agentbook.book.waiting.front_end import KernelCell, front_end_of_caller
 from agentbook.views.words import joined, plural
 
 _MOST_CARDS = 3
-_SAVE_SECONDS = 10.0
 
 
 @dataclass(slots=True)
@@ -74,8 +72,7 @@ def _finish_card(run: Run) -> None:
     if not live_views:
         ipython_display(run.chat)
     elif run.id not in run.book.core.cells.held:
-        # Tools that execute notebooks drop the updates of a cell that has ended.
-        futures.wait([live_views["settle"](run)], _SAVE_SECONDS)
+        live_views["waited"](run)
 
 
 def _summary(blocks: list[RequestCounts], hidden: int) -> str:

@@ -11,7 +11,7 @@ from typing import Any
 from agentbook.book.runtime.marimo_cells import in_marimo_page
 
 live_views: dict[str, Callable[..., Any]] = {}
-"""What IPython's extension provides: ``widget``, which is `widget_of`, and ``settle``. Empty until it is loaded."""
+"""What IPython's extension provides: ``widget`` (`widget_of`), ``waited`` and ``find_card``. Empty without it."""
 
 
 def live_widget(subject: object) -> Any:

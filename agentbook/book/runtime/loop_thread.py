@@ -27,6 +27,7 @@ from typing import Any, ParamSpec, TypeVar
 from agentbook.base import system
 from agentbook.base.errors import JournalUnavailable, UsageError
 from agentbook.base.notices import notify
+from agentbook.base.optional_libraries import ipython_shell
 from agentbook.base.tracebacks import fold
 from agentbook.book.runtime.marimo_cells import in_marimo_page
 from agentbook.durable.calls.replay.code_tasks import UserLoop
@@ -362,7 +363,7 @@ def interrupted(message: str) -> KeyboardInterrupt:
 def detached(run: str) -> str:
     if in_marimo_page():
         return f"Run {run} continues without this cell."
-    if process_kind() != "kernel":
+    if ipython_shell() is None:
         # The process is about to exit, and it may be this run's worker.
         return f"Stopped waiting for run {run}. If this process was executing it, run the script again to resume it."
     return f"Run {run} continues without this cell. To end it: %cancel {run}"

@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import builtins
+import os
 import sys
 import threading
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
 from typing import Any
 from weakref import WeakValueDictionary
@@ -89,9 +90,13 @@ class KernelCell:
         self._client = getattr(self._kernel, "_parent_ident", {}).get("shell")
 
     @property
-    def is_running(self) -> bool:
+    def is_kernel_busy(self) -> bool:
         # The kernel replaces `input` for the duration of a cell.
-        return builtins.input == self._kernel.raw_input and self.shell.execution_count == self._number
+        return builtins.input == self._kernel.raw_input
+
+    @property
+    def is_running(self) -> bool:
+        return self.is_kernel_busy and self.shell.execution_count == self._number
 
     @property
     def allows_input(self) -> bool:
@@ -101,6 +106,15 @@ class KernelCell:
     @property
     def can_prompt(self) -> bool:
         return self.allows_input and self.is_running
+
+    def tell_program(self, text: str) -> None:
+        """Write to the terminal of the program that executes the notebook, which shows no output of a running cell."""
+        try:
+            descriptor = sys.stderr.fileno()  # the original one, if the kernel has redirected descriptor 2 to the cell
+        except OSError:
+            descriptor = 2
+        with suppress(OSError):
+            os.write(descriptor, text.encode())
 
     def receive_output(self) -> None:
         """Send what the current thread prints and displays to this cell."""

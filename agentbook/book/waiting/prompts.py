@@ -6,19 +6,22 @@ import asyncio
 import logging
 import re
 import sys
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager, suppress
+from typing import Literal
 
-from agentbook.base.errors import OperationRejected
+from agentbook.base.errors import AgentbookError, OperationRejected
 from agentbook.base.notices import PREFIX, notify, one_message, redacted
 from agentbook.book.commands import operations
 from agentbook.book.commands.typed_answers import TypedText
-from agentbook.book.reading.outcome import summary
+from agentbook.book.reading.outcome import summary, until
 from agentbook.book.runtime.core import Core
 from agentbook.book.waiting.front_end import KernelCell, Terminal, one_prompt_at_a_time
 from agentbook.book.waiting.waiting_reasons import for_this_book
 from agentbook.durable.journal.approval_requests import call_in, subject_of_approval
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.pending import ASKING, Waiting, waiting_in
+from agentbook.durable.runs.pending import ASKING, Waiting, asked_by, waiting_in
+from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.stored_calls import with_positions
 from agentbook.jetstream.client.outages import be_patient
 from agentbook.views.untrusted_text import sentence
@@ -29,6 +32,10 @@ _POLL_SECONDS = 0.3
 _LONGEST_QUESTION = 2000
 _DENIAL = re.compile(r"no?(?:[\s,:]+(?P<reason>.*))?", re.IGNORECASE)
 
+CardPlace = Literal["in this cell", "elsewhere"]
+FindCard = Callable[[], Awaitable[CardPlace | None]]
+"""Returns where the user has a card of the run whose clicks reach the kernel now."""
+
 
 async def ask_user(core: Core, run: str, question: str, front_end: Terminal | KernelCell) -> None:
     """Print a question with the command that answers it, and prompt for the answer if that is possible.
@@ -36,33 +43,89 @@ async def ask_user(core: Core, run: str, question: str, front_end: Terminal | Ke
     Run this on the service loop, and cancel it when the wait ends.
     """
     be_patient()
+    with _logging_errors(run):
+        item = await _once_open(core, run, subject_of_approval(question) or question)
+        await _ask(core, item, front_end)
+
+
+async def ask_while_waiting(core: Core, run: str, front_end: Terminal | KernelCell, find_card: FindCard | None) -> None:
+    """Like `ask_user`, for each question of a run that a worker executes, unless its card can take the answer."""
+    be_patient()
+    asked: set[str] = set()
+    with _logging_errors(run), suppress(AgentbookError):  # the wait itself raises it
+        while True:
+            await asyncio.sleep(_POLL_SECONDS)
+            seen = await until(core.connection, run, lambda now: bool(asked_by(now)))
+            items = [item for item in await _questions(core, seen) if item.subject not in asked]
+            asked.update(item.subject for item in items)
+            if items:
+                place = await find_card() if find_card else None
+                for item in await with_positions(core.connection, items):
+                    await _ask(core, item, front_end, place)
+            await until(core.connection, run, lambda now, seen=seen: now != seen)
+
+
+@contextmanager
+def _logging_errors(run: str) -> Generator[None]:
     try:
-        await _ask(core, run, question, front_end)
+        yield
     except Exception:  # nobody awaits this task, and the wait continues
         log.exception("Cannot prompt for run %s, which is waiting. See `agentbook pending`.", run)
 
 
-async def _ask(core: Core, run: str, question: str, front_end: Terminal | KernelCell) -> None:
-    item = await _once_open(core, run, subject_of_approval(question) or question)
-    asked = f"run {run} needs your input: {summary(item, _LONGEST_QUESTION)}"
-    command = for_this_book(core, item.command)
-    if not front_end.can_prompt:
-        notify(log, f"{asked} Run: {command}")
+async def _ask(core: Core, item: Waiting, front_end: Terminal | KernelCell, card: CardPlace | None = None) -> None:
+    if card == "in this cell" or not await _is_open(core, item):
         return
-    async with one_prompt_at_a_time():
-        _show(front_end, f"{asked}\nAnswer below, or run: {command}")
-        with suppress(EOFError):
-            await _prompt(core, item, front_end)
+    asked = f"run {item.run} needs your input: {summary(item, _LONGEST_QUESTION)}"
+    command = for_this_book(core, item.command)
+    if card == "elsewhere":
+        _show(front_end, f"{asked}\nAnswer in its card, or run: {command}")
+    elif front_end.can_prompt:
+        await _prompt_while_open(core, item, front_end, f"{asked}\nAnswer below, or run: {command}")
+    else:
+        notice = f"{asked} Run: {command}"
+        notify(log, notice)
+        if isinstance(front_end, KernelCell) and not front_end.allows_input:
+            front_end.tell_program(_line(f"{notice}\nThe cell waits until then. `agentbook pending` lists what waits."))
+
+
+async def _questions(core: Core, run: RunSnapshot) -> list[Waiting]:
+    return [item async for item in waiting_in(core.connection, run) if item.kind in ASKING]
+
+
+async def _open_question(core: Core, run: str, subject: str) -> Waiting | None:
+    snapshot = (await storage.require(core.connection, run)).snapshot
+    return next((item for item in await _questions(core, snapshot) if item.subject == subject), None)
+
+
+async def _is_open(core: Core, item: Waiting) -> bool:
+    return await _open_question(core, item.run, item.subject) is not None
 
 
 async def _once_open(core: Core, run: str, subject: str) -> Waiting:
     while True:
         await asyncio.sleep(_POLL_SECONDS)
-        snapshot = (await storage.require(core.connection, run)).snapshot
-        pending = [item async for item in waiting_in(core.connection, snapshot)]
-        found = [item for item in pending if item.subject == subject and item.kind in ASKING]
-        if found:
-            return (await with_positions(core.connection, found))[0]
+        item = await _open_question(core, run, subject)
+        if item is not None:
+            return (await with_positions(core.connection, [item]))[0]
+
+
+async def _prompt_while_open(core: Core, item: Waiting, front_end: Terminal | KernelCell, heading: str) -> None:
+    """Prompt for an answer, and withdraw the prompt if the answer comes from elsewhere."""
+    async with one_prompt_at_a_time():
+        if not await _is_open(core, item):
+            return
+        _show(front_end, heading)
+        prompt = asyncio.create_task(_prompt(core, item, front_end))
+        try:
+            while not prompt.done() and await _is_open(core, item):
+                await asyncio.wait([prompt], timeout=_POLL_SECONDS)
+        finally:
+            prompt.cancel()
+            await asyncio.wait([prompt])
+        if not prompt.cancelled():
+            with suppress(EOFError):
+                prompt.result()
 
 
 async def _prompt(core: Core, item: Waiting, front_end: Terminal | KernelCell) -> None:
@@ -103,5 +166,9 @@ async def _submit(core: Core, item: Waiting, line: str) -> bool:
 def _show(front_end: Terminal | KernelCell, text: str) -> None:
     """Print beside the prompt. `notify` might write to a log file instead."""
     stream = sys.stderr if isinstance(front_end, Terminal) else sys.stdout
-    stream.write(f"{PREFIX}{one_message(redacted(text))}\n")
+    stream.write(_line(text))
     stream.flush()
+
+
+def _line(text: str) -> str:
+    return f"{PREFIX}{one_message(redacted(text))}\n"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from concurrent.futures import Future
 
 from agentbook.agents.worker.event_loops import within_run
 from agentbook.base import system
@@ -20,6 +21,7 @@ from agentbook.book.runtime.core import Core
 from agentbook.book.runtime.loop_thread import process_kind
 from agentbook.book.runtime.marimo_cells import waiting_cell
 from agentbook.durable.runs import storage
+from agentbook.durable.runs.pending import ASKING, asked_by
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.outages import be_patient
 
@@ -32,6 +34,9 @@ _POLLS_PER_SECOND = 10
 _BLOCKED_CARD = "A card gets no clicks while this cell waits. To use the card, interrupt the cell: the run continues."
 
 _watched: set[object] = set()
+
+cell_waits: dict[tuple[str, str], Future[None]] = {}
+"""The runs for which the running cell waits, by book and id, and the task that asks the user their questions."""
 
 
 async def outcome_with_reasons(
@@ -93,6 +98,8 @@ async def waiting_reasons(core: Core, run: str, known: set[str]) -> dict[str, Re
 
 
 def _is_news(core: Core, run: RunSnapshot, reason: Reason) -> bool:
+    if reason.item and reason.item.kind in ASKING and asked_by(run) and (core.id, run.run) in cell_waits:
+        return False
     has_code = run.type in core.worker.types
     if reason.kind == "no_worker":
         return not has_code  # otherwise this process is busy with other runs

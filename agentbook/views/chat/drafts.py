@@ -46,6 +46,7 @@ class InFlight:
 
     Attributes:
         name: ``model`` or the name of a step; empty if the call has a row already.
+        name_in_row: the name that this row shows.
         below: the position of that row, or else of the row of the sub-agent that makes the call.
         doing: what a model does, such as ``thinking``, or what it did before its text started.
     """
@@ -53,6 +54,7 @@ class InFlight:
     id: str
     position: str
     name: str = ""
+    name_in_row: str = ""
     below: str = ""
     since: str = ""
     doing: str = ""
@@ -175,13 +177,16 @@ class Drafts:
         position = f"{below}/{own_position}" if below else own_position
         name = "model" if is_model else visible(own_position)
         recorded = history.call_at(own_position)
+        name_in_row = ""
         if not is_model and recorded is not None and recorded.status == "open":
+            name_in_row = visible(recorded.name)
             name = ""
             below = position
         return InFlight(
             id=id_,
             position=position,
             name=name,
+            name_in_row=name_in_row,
             below=below,
             since=min(stream.of.since for stream in call.streams.values()) if name else "",
             doing=_doing(call) if is_model else "",

@@ -17,8 +17,8 @@ from support.processes import wait_until
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, python_tool, sub_agent, tool, workflow
+from agentbook.book.live.call_log import showing_calls
 from agentbook.book.live.presenters import RunViews
-from agentbook.cli.watching import showing_calls
 from agentbook.durable.calls.call_output import CallOutput
 
 THOUGHT = "The table covers four years, so I divide by four."
@@ -248,5 +248,5 @@ def test_the_python_tool_shows_its_prints_while_it_runs_also_in_a_terminal(book,
         wait_until(lambda: "row" in screen.getvalue())
         done.touch()
         run.wait()
-    assert "1.1 running\n\x1b[2m    │ row \\x1b]0;1" in screen.getvalue()
+    assert "1.1 python running\n\x1b[2m    │ row \\x1b]0;1" in screen.getvalue()
     assert run.calls()[1].end.printed == "row \x1b]0;1\n"

@@ -68,7 +68,8 @@ class _CallLog:
     def update(self, calls: Sequence[InFlight]) -> None:
         written: dict[str, tuple[str, str]] = {}
         for call in calls:
-            heading = " ".join(filter(None, dict.fromkeys([call.position, call.name, call.doing or "running"])))
+            parts = [call.position, call.name or call.name_in_row, call.doing or "running"]
+            heading = " ".join(filter(None, dict.fromkeys(parts)))
             # A progress bar may still redraw the last line.
             text = call.reasoning or call.printed[: call.printed.rfind("\n") + 1]
             old_heading, old_text = self._written.get(call.position, ("", ""))

@@ -1,0 +1,181 @@
+"""A cell that waits is saved with its answer and asks its run's questions, whatever the front end can show."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from support.ipykernels import versions
+from support.kernels import WIDGET
+
+import agentbook
+
+AGENTS = '''
+import agentbook.notebook.widgets
+
+
+@tool(replay="unsafe", approve=True)
+def refund(order: int) -> str:
+    """Pay money back."""
+    return "paid"
+
+
+asker = Agent("asker", model=ScriptedModel([ToolCall("refund", {"order": 42}), "Refunded."]), tools=[refund])
+'''
+
+
+@pytest.fixture(scope="module", params=versions())
+def ipykernel(request):
+    return request.param
+
+
+@pytest.fixture(scope="module", autouse=True)
+def agents(kernel):
+    assert not kernel.execute(AGENTS).errors
+
+
+@pytest.fixture
+def run(request):
+    return re.sub(r"\W+", "-", request.node.name)[-50:].strip("-")
+
+
+def copies(cell, *, with_updates):
+    """Return the HTML of the static copies that a reader of the saved cell sees."""
+    outputs = {}
+    for output in cell.outputs:
+        is_kept = output.kind == "display_data" or (with_updates and output.kind == "update_display_data")
+        if is_kept and WIDGET not in output.content["data"]:
+            outputs[output.content["transient"]["display_id"]] = output.content["data"]["text/html"]
+    # Viewers such as GitHub remove styles, so only a lost update may rely on one.
+    styles = "" if with_updates else "".join(outputs.values())
+    hidden = re.findall(r"\.(agentbook-place-\d+)\{display:none", styles)
+    shown = [html for html in outputs.values() if "agentbook-saved" in html]
+    return [html for html in shown if not any(f'{place}"' in html for place in hidden)]
+
+
+def assert_saved_once(cell, text):
+    for with_updates in (True, False):
+        (copy,) = copies(cell, with_updates=with_updates)
+        assert text in copy
+
+
+def reply_to_ping(kernel, comm):
+    kernel.until(lambda: kernel.told(f"{comm}/shell"))
+    kernel.send(comm, {"type": "here"})
+
+
+WAITS = {
+    "magic": "%%turn holder --run RUN --wait\nRUN",
+    "await": "run = book.start(holder, 'RUN', run_id='RUN')\ndisplay(run)\nprint('between')\nawait run",
+    "wait": "run = book.start(holder, 'RUN', run_id='RUN')\ndisplay(run)\nprint('between')\nrun.wait()",
+    "batch": "rows = book.map(holder, ['RUN'], name='RUN')",
+}
+
+
+@pytest.mark.rule("saved-with-answer")
+@pytest.mark.parametrize("wait", WAITS)
+def test_a_cell_that_has_waited_is_saved_with_its_answer(kernel, run, wait):
+    cell = kernel.begin(WAITS[wait].replace("RUN", run))
+    kernel.until(lambda: len(cell.displays) == 2)
+    assert len(copies(cell, with_updates=False)) == 1, "a save during the wait has a copy too"
+    kernel.open_gate(run)
+    assert not cell.wait().errors
+    assert_saved_once(cell, ">done<")
+    assert "clear_output" not in [output.kind for output in cell.outputs]
+
+
+def test_an_interrupted_wait_is_saved_with_the_calls_so_far(kernel, ledger, run):
+    cell = kernel.begin(WAITS["magic"].replace("RUN", run))
+    kernel.until(lambda: ledger.starts()["hold", run])
+    kernel.interrupt()
+    assert "continues without this cell" in cell.wait().errors[0]
+    assert_saved_once(cell, "paid")
+    kernel.open_gate(run)
+
+
+def test_a_failed_wait_is_saved_with_its_reason(kernel, run):
+    code = f"book.get({run!r}).cancel('not needed')"
+    cell = kernel.begin(f"run = book.start(holder, 'never', run_id={run!r})\ndisplay(run)\n{code}\nrun.wait()")
+    assert "not needed" in cell.wait().errors[0]
+    assert_saved_once(cell, "not needed")
+
+
+def test_a_recorded_answer_is_displayed_once(kernel, run):
+    code = f"%%turn greeter --run {run} --wait\nHello"
+    first = kernel.execute(code, cellId=run)
+    again = kernel.execute(code, cellId=run)
+    assert len(again.displays) == 2
+    for cell in (first, again):
+        console = "".join(shown["data"]["text/plain"] for shown in cell.displays)
+        assert console.count("You said: Hello") == 1
+        assert "live card" not in console
+
+
+ASKS = {
+    "magic": "%%turn asker --run RUN --wait\nRefund.",
+    "await": "await book.start(asker, 'Refund.', run_id='RUN')",
+    "wait": "book.start(asker, 'Refund.', run_id='RUN').wait()",
+}
+
+
+@pytest.mark.parametrize("wait", ASKS)
+def test_a_cell_prompts_for_an_approval_that_no_card_can_take(kernel, run, wait):
+    cell = kernel.begin(ASKS[wait].replace("RUN", run), allow_stdin=True)
+    kernel.until(lambda: "Answer below" in cell.text)
+    prompt = kernel.prompt()
+    assert "Approve refund(order=42)?" in prompt["content"]["prompt"]
+    kernel.type(prompt, "y")
+    assert not cell.wait().errors
+    assert kernel.value(f"book.get({run!r}).wait()") == "'Refunded.'"
+
+
+def test_a_cell_does_not_prompt_while_its_card_takes_clicks(kernel, run):
+    kernel.execute("import ipykernel")
+    if kernel.value("ipykernel.version_info < (7, 4)") == "True":
+        pytest.skip("before ipykernel 7.4 no message is taken while a cell waits")
+    kernel.execute("agentbook.notebook.widgets._PING_SECONDS = DEADLINE")
+    cell = kernel.begin(ASKS["magic"].replace("RUN", run), allow_stdin=True)
+    kernel.until(lambda: cell.cards)
+    reply_to_ping(kernel, cell.chat)
+    assert cell.is_running_after(0.5)
+    kernel.interrupt()
+    kernel.execute("agentbook.notebook.widgets._PING_SECONDS = 0.1")
+    assert cell.wait().text == ""
+
+
+def test_a_job_says_what_it_waits_for_and_takes_the_answer_from_a_shell(kernel, run):
+    cell = kernel.begin(ASKS["magic"].replace("RUN", run), allow_stdin=False)
+    log = kernel.folder / "kernel.log"
+    kernel.until(lambda: f"agentbook approve {run}" in cell.text)
+    kernel.until(lambda: f"agentbook approve {run}" in log.read_text("utf-8"))
+    with agentbook.open(dir=kernel.folder / "store", durability="process") as book:
+        book.get(run).approve("1.1")
+    assert_saved_once(cell.wait(), "Refunded.")
+    assert cell.text.count("needs your input") == 1
+
+
+def test_under_voila_an_approval_ends_the_wait_so_that_the_page_loads(kernel, run):
+    kernel.execute("os.environ['VOILA_KERNEL_ID'] = 'visitor'")
+    cell = kernel.begin(ASKS["magic"].replace("RUN", run), allow_stdin=False)
+    kernel.until(lambda: cell.has_ended or cell.text)
+    assert not cell.text
+    kernel.execute("del os.environ['VOILA_KERNEL_ID']")
+    assert not cell.errors
+    assert_saved_once(cell, "needs your answer")
+
+
+def test_a_card_says_that_its_script_has_not_loaded_until_it_has(kernel, run):
+    kernel.execute("agentbook.notebook.widgets._script.has_loaded = None; agentbook.notebook.widgets._LOAD_SECONDS = 1")
+    cell = kernel.execute(f"%%turn holder --run {run}\n{run}", allow_stdin=True)
+
+    def says_so():
+        (copy,) = copies(cell, with_updates=True)
+        assert "was saved" not in copy
+        return "script did not load" in copy
+
+    kernel.until(says_so)
+    later = kernel.execute(f"%chat {run}", allow_stdin=True)
+    assert_saved_once(later, "script did not load")
+    kernel.send(cell.chat, {"type": "here"})
+    kernel.until(lambda: not says_so())
+    kernel.open_gate(run)
