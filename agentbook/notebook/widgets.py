@@ -61,7 +61,7 @@ from agentbook.views.chat import display as chat_display
 from agentbook.views.chat.exchanges import exchange_of, frame_below_cell
 from agentbook.views.dashboard import RunQuery
 from agentbook.views.graph import run_graph as graph
-from agentbook.views.html import stylesheet
+from agentbook.views.html import guarded, stylesheet
 from agentbook.views.run_head import AT_WORK
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.widget_sources import module
@@ -80,7 +80,7 @@ _IN_JUPYTERLAB = (
     ".jp-RenderedHTMLCommon:has(.agentbook-run){padding-right:0}"
 )
 _NOT_DRAWN = '<div class="ab-talk ab-dim">The graph is drawn once the run waits or ends.</div>'
-_NO_SCRIPT = (
+_NO_SCRIPT = guarded(
     "<p><b>The live card's script did not load when this cell ran, so this is a static copy.</b> Install anywidget "
     "where the Jupyter server runs, or allow the editor to download widgets, and reload the page. Until then, use "
     "<code>--wait</code>, <code>%followup</code> and <code>%approve</code>.</p>"
@@ -639,7 +639,8 @@ def _is_kernel() -> bool:
 def _placeholder(run: str) -> dict[str, object]:
     """Return the static copy of a card whose cell waits. It remains only if the kernel dies, or in an earlier save."""
     text = f"Waiting for run {run}…"
-    return {"text/html": f"<p>{escape(text)} If this cell is no longer running, run it again.</p>", "text/plain": text}
+    html = guarded(f"<p>{escape(text)} If this cell is no longer running, run it again.</p>")
+    return {"text/html": html, "text/plain": text}
 
 
 async def _until_drawn(run: Run, idle: Coroutine[Any, Any, None]) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from itertools import pairwise
 from pathlib import Path
 
 import nbformat
@@ -75,12 +74,13 @@ def test_it_holds_nothing_but_its_kernel_as_metadata(notebook):
 
 def test_each_widget_is_followed_by_what_shows_without_it(notebook):
     for cell in code_cells(notebook):
-        for widget, saved in pairwise(cell.outputs):
-            if WIDGET in widget.get("data", {}):
-                assert "agentbook-saved" in saved.data["text/html"]
-                assert re.search(
-                    "finished|interrupted|running|laboratory|passed|pending|needs your answer", saved.data["text/plain"]
-                )
+        shown = [output.data for output in cell.outputs if "data" in output]
+        copies = [data for data in shown if 'class="agentbook-saved ' in data.get("text/html", "")]
+        assert len(copies) == sum(WIDGET in data for data in shown)
+        for copy in copies:
+            assert re.search(
+                "finished|interrupted|running|laboratory|passed|pending|needs your answer", copy["text/plain"]
+            )
 
 
 def test_it_names_no_path_of_one_machine(path):

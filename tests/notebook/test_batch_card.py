@@ -42,7 +42,7 @@ def told(kernel, comm, **fields):
 
 
 def test_a_cell_that_ends_with_its_report_shows_one_card_with_the_failures_first(kernel, evaluated):
-    assert len(evaluated.displays) == 2, "the widget and its static copy"
+    assert len(evaluated.displays) == 3, "the widget, and its static copy before and after the wait"
     assert not [output for output in evaluated.outputs if output.kind == "execute_result"]
     lines = told(kernel, evaluated.batch, fraction=None)["lines"]
     assert [line["name"] for line in lines] == ["<img src=x>", "held", "unjudged", "right"]
@@ -116,14 +116,13 @@ def test_after_an_edit_the_card_puts_the_changed_cases_first_also_when_nothing_r
 
 def test_an_output_whose_class_was_edited_is_still_compared(kernel):
     for field in ("cents", "euros"):
-        kernel.execute(
+        cell = kernel.execute(
             "from pydantic import BaseModel\nfrom agentbook import Agent, ScriptedModel, ToolCall\n"
             f"class Due(BaseModel):\n    {field}: int\n"
             f"model = ScriptedModel([ToolCall('final_answer', dict({field}=590))])\n"
             "due = book.map(Agent('due', model=model, output=Due), ['a'], name='due')"
         )
-    updates = [heard.content["data"] for heard in kernel.heard if heard.kind == "update_display_data"]
-    assert "{+590+}  [-cents: 590-]" in updates[-1]["text/plain"]
+    assert "{+590+}  [-cents: 590-]" in cell.card
 
 
 @pytest.mark.slow

@@ -35,9 +35,7 @@ def test_the_next_turn_dies_at_the_failpoint_and_resume_repeats_nothing_that_fin
     resumed = kernel.execute("%resume victim --wait")
     assert resumed.answer == "done"
     # The saved notebook shows the finished run, not the crashed one.
-    saved = {each.content["transient"].get("display_id"): each.content["data"]["text/plain"] for each in shown(resumed)}
-    del saved[None]  # the widgets
-    assert all("· finished" in text for text in saved.values()), saved
+    assert "· finished" in resumed.card
     assert ledger.count("pay") == 1
     assert f"kernel {kernel.pid}" in claims(kernel, "victim")
     timeline = kernel.value("book.get('victim').timeline")

@@ -159,7 +159,7 @@ VIEWS = [
     ("", "second_try('held', approved=False)", [SNAPSHOT]),
     ("", "second_try('approved', approved=True)", [SNAPSHOT]),
     ("CellRun", "async with book.run(NAME) as block:\n    await block.step(LINE, lambda: EVIL)\nblock", [SNAPSHOT]),
-    ("_ShownRun", "%%turn greeter --wait\n{EVIL}", [SNAPSHOT]),
+    ("_ShownRun _placeholder", "%%turn greeter --wait\n{EVIL}", [SNAPSHOT]),
     ("LoadedRunWidget", "loaded", [SNAPSHOT, *PANELS]),
     ("Book DashboardWidget RunTableWidget", "book", [SNAPSHOT]),
     ("WaitingList", "book.pending()", [SNAPSHOT]),
