@@ -14,10 +14,6 @@ def output(cell):
     return cell.text
 
 
-def shown(cell):
-    return [each for each in cell.outputs if each.kind in ("display_data", "update_display_data")]
-
-
 def claims(kernel, run):
     return eval(kernel.value(f"[each.worker for each in book.get({run!r}).journal() if each.kind == 'claim']"))
 
