@@ -11,21 +11,24 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from IPython.core.getipython import get_ipython
-from pydantic import BaseModel
 
 from agentbook.base.errors import UsageError
-from agentbook.base.ids import CELL_RECEIPTS, CELL_REQUEST, first_try, text_token
+from agentbook.base.ids import CELL_REQUEST, first_try, text_token
 from agentbook.book import Book, Run
-from agentbook.book.runtime.notebook_origin import here, whose
+from agentbook.book.runtime.notebook_origin import cell_named_in, here, whose
+from agentbook.book.runtime.saved_cells import editor
 from agentbook.book.tries import newest_try
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import Origin, RunSnapshot
+from agentbook.notebook import receipts
+from agentbook.notebook.receipts import Receipt
 
 trail: list[str] = [""]
 """One digest per executed cell, covering the cell's text and that of all cells executed before it."""
 
 
 _QUEUING_SECONDS = 2.0
+_NAMED_RUNS = 3
 
 
 class _Timing(NamedTuple):
@@ -60,18 +63,17 @@ class _Execution:
 
 _execution = _Execution()
 
-_senders: dict[tuple[str, str], list[str]] = {}
-"""For each run and text, the cells without an id that have sent that text in this kernel, in order."""
-
-_receipts: dict[str, list[Receipt]] = {}
-"""The receipts that each cell without an id has stored or found in this kernel, oldest first."""
+_claims: dict[tuple[str, str], dict[str, str]] = {}
+"""For each conversation and text, the request id of each magic that has sent that text in this kernel."""
 
 
 def note_cell(text: str) -> None:
     """Record that a cell starts to execute."""
     trail.append(text_token(trail[-1] + text.strip()))
     _execution.source = text.strip()
-    sent = _from_front_end("header").get("date")
+    editor.note(_request())
+    receipts.follow_saved_file()
+    sent = _request().get("header", {}).get("date")
     _execution.timing = _Timing(sent.timestamp() if isinstance(sent, datetime) else None, time.monotonic())
     _execution.calls.clear()
     _execution.opened.clear()
@@ -84,22 +86,28 @@ def executing_cell() -> Origin:
 
 def is_unattended() -> bool:
     """Return whether a program such as nbclient executes the notebook, and so executes each cell only once."""
-    return _from_front_end("content").get("allow_stdin") is False
+    return _request().get("content", {}).get("allow_stdin") is False
 
 
-def _from_front_end(part: str) -> dict[str, Any]:
+def _request() -> dict[str, Any]:
     shell: Any = get_ipython()
     if not hasattr(shell, "get_parent"):  # a terminal
         return {}
-    return shell.get_parent().get(part, {})
+    return shell.get_parent()
 
 
 def _name_in_kernel() -> str:
     """Return a name for the executing cell that needs no stable id, and is valid until the kernel restarts."""
-    temporary_id = _from_front_end("metadata").get("cellId")
-    if temporary_id:
-        return str(temporary_id)
-    return trail[-1] if is_unattended() else _execution.source
+    return cell_named_in(_request()) or (trail[-1] if is_unattended() else _execution.source)
+
+
+def _is_identified(origin: Origin) -> bool:
+    """Return whether the receipts that the executing cell finds are surely its own, and not those of an equal one."""
+    uri = editor.note(_request())
+    if uri is None:
+        return origin.cell is not None
+    match = editor.match(uri, Path(origin.notebook))
+    return bool(receipts.made_by(uri)) or (match is not None and match.is_certain)
 
 
 class _Conversations:
@@ -143,7 +151,10 @@ class _Conversations:
         opened = self._opened_at.get(first_try(run))
         if opened is None:
             return False
-        return is_unattended() or _execution.timing.was_queued_with(opened)
+        if is_unattended() or _execution.timing.was_queued_with(opened):
+            return True
+        # VS Code sends each cell when the previous one has ended.
+        return editor.has_run_down_from(self._first_cells[first_try(run)], Path(executing_cell().notebook))
 
 
 conversations = _Conversations()
@@ -195,32 +206,22 @@ def _top_level_runs(book: Book) -> list[RunSnapshot]:
     return sorted(runs, key=lambda run: run.created)
 
 
-class Receipt(BaseModel, frozen=True, defer_build=True):
-    """The record that a magic has addressed a run. It contains none of the user's text.
+class UnidentifiedCell(UsageError):
+    """A cell without a certain id has a text that another conversation than the current one has received.
 
     Attributes:
-        request: the id that is derived from the cell and the magic's text.
-        slot: the magic's name and its number within the cell, which stay the same when the text is edited.
-        origin: the magic's notebook and cell.
-        run: the run's id; empty for a command to the whole book.
-        created: when that run was created. The id of a purged run may be used again.
-        word: the id or variable by which the magic named the run.
-        starter: the cell that had started the run. If that cell starts another, the magic addresses the other one.
-        result: the request id of the message, the id of the fork, or the outcome of another command.
+        receipt: the newest receipt of that text, if there is only one such conversation.
     """
 
-    request: str
-    slot: str
-    origin: Origin
-    run: str
-    created: str
-    word: str | None
-    starter: str | None
-    result: str
-
-
-class _Receipts(BaseModel, defer_build=True):
-    receipts: list[Receipt]
+    def __init__(self, earlier: list[Receipt], text: str, current: str | None) -> None:
+        lines = list(dict.fromkeys(receipt.line for receipt in reversed(earlier)))
+        equal = [receipt for receipt in earlier if receipt.text == text]
+        self.receipt = equal[-1] if equal and len(lines) == 1 else None
+        message = (
+            f"Nothing was sent: this may be a cell of run {' or '.join(lines[:_NAMED_RUNS])}, and the front end does "
+            "not say. If it is, first run that conversation's %%turn cell. Otherwise name the run after the magic"
+        )
+        super().__init__(f"{message}: {first_try(current)} is the current one." if current else f"{message}.")
 
 
 class CellRequest:
@@ -238,39 +239,107 @@ class CellRequest:
         self._text = text_token(f"{magic} {text}")
         _execution.calls.update([magic, self._text])
         self._slot = f"{magic} {_execution.calls[magic]}"
-        self._cell = self.origin.cell or _name_in_kernel()
-        self._sender = f"{self._cell} {_execution.calls[self._text]}"
+        self._repeat = _execution.calls[self._text]
+        self._cell = _name_in_kernel()
+        self._sender = f"{self._cell} {self._repeat}"
         self._starter: str | None = None
+        self._ids: dict[str, str] = {}
 
     def id_for(self, run: str) -> str:
         """Return the request id, which is the same in every execution of the cell, and for every try."""
-        sender = self._sender
-        if not self.origin.cell:
-            # Counting equal texts gives an identity that survives a restart, and edits of other cells.
-            senders = _senders.setdefault((first_try(run), self._text), [])
-            if sender not in senders:
-                senders.append(sender)
-            sender = str(senders.index(sender))
+        line = first_try(run)
+        if line not in self._ids:
+            claims = _claims.setdefault((line, self._text), {})
+            self._ids[line] = self._recorded_id(line) or claims.get(self._sender) or self._unclaimed_id(line)
+            claims[self._sender] = self._ids[line]
+        return self._ids[line]
+
+    def _recorded_id(self, line: str) -> str | None:
+        own = [receipt for receipt in self._of_cell() if self._is_same(receipt) and receipt.line == line]
+        return own[-1].request if own else None
+
+    def _unclaimed_id(self, line: str) -> str:
+        """Take over a request that may have been this cell's, or else derive a new id."""
+        earlier = [receipt.request for receipt in self._maybe_own(line) if receipt.line == line]
+        if self.origin.cell:
+            return earlier[0] if earlier else self._derived(f"{self.origin.cell} {self._repeat}")
+        # Counting equal texts gives an identity that survives a restart, and edits of other cells.
+        claimed = _claims[line, self._text].values()
+        counted = [self._derived(str(number)) for number in range(len(claimed) + 1)]
+        free = [request for request in counted if request not in claimed]
+        return earlier[0] if earlier and free[0] not in earlier else free[0]
+
+    def _derived(self, sender: str) -> str:
         return CELL_REQUEST + text_token(f"{sender} {self._text}")[:24]
 
+    def _is_same(self, receipt: Receipt) -> bool:
+        return (receipt.text, receipt.repeat) == (self._text, self._repeat)
+
+    def _maybe_own(self, run: str = "") -> list[Receipt]:
+        """Return this notebook's receipts for the same text, except those that are known to be another magic's."""
+        equal = [receipt for receipt in self._load(self._shared_list(run)) if receipt.text == self._text]
+        owned = {(receipt.line, receipt.request) for receipt in equal if receipt.origin.cell}
+
+        def is_free(receipt: Receipt) -> bool:
+            claims = _claims.get((receipt.line, self._text), {})
+            if any(request == receipt.request and sender != self._sender for sender, request in claims.items()):
+                return False
+            return not (self.origin.cell and (receipt.line, receipt.request) in owned)
+
+        return list(filter(is_free, equal))
+
+    def lines(self) -> set[str]:
+        """Return the conversations for which this magic has a receipt, even one from before its cell had an id."""
+        own = [receipt for receipt in self._of_cell() if receipt.slot.split()[0] == self._slot.split()[0]]
+        return {receipt.line for receipt in [*own, *self._maybe_own()]}
+
     def address(self, named: Run | None) -> Run:
-        """Return the newest try of the magic's conversation. An id such as ``shop--try2`` means exactly that try."""
+        """Return the newest try of the magic's conversation. An id such as ``shop--try2`` means exactly that try.
+
+        Raises:
+            UsageError: The cell is not identified, and does not tell which conversation it means.
+        """
         if named is not None and named.id == self._word != first_try(named.id):
             return named
         return newest_of(self._conversation(named))
 
     def _conversation(self, named: Run | None) -> Run:
         """Return the run that the magic addressed before, or its successor; at first, `named` or the default."""
+        if named is not None and named.id == self._word:
+            return named
+        before = self._addressed_before(named)
+        is_identified = _is_identified(self.origin)
+        if is_unattended() or (is_identified and self._of_cell()):
+            return before or named or last_run(self.book)
+
+        # This may be an old cell of any conversation that has received its text.
+        earlier = [receipt for receipt in self._maybe_own() if receipt.word == self._word and self._run_of(receipt)]
+        latest = self._latest()
+        if before is not None and latest is not None:
+            earlier.append(latest)
+        current = named.id if named else self.book.last_run
+        for receipt in earlier:
+            if current is not None and (first_try(current) == receipt.line or current == receipt.result):
+                return Run(self.book, receipt.run)
+        if earlier:
+            raise UnidentifiedCell(earlier, self._text, current)
+        if current is None and not is_identified:
+            raise UsageError(
+                "Nothing was sent: this kernel has not shown a run yet. First run the %%turn cell of the conversation, "
+                f"or name its run after the magic. This notebook's newest run is {first_try(last_run(self.book).id)}."
+            )
+        return named or last_run(self.book)
+
+    def _addressed_before(self, named: Run | None) -> Run | None:
+        """Return the run that the cell's receipts name, or the one that has succeeded it."""
         receipt = self._latest()
         before = self._run_of(receipt) if receipt else None
         if receipt is None or before is None or receipt.word != self._word:
-            return named or last_run(self.book)
+            return None
         self._starter = receipt.starter
-        if named is not None:
-            # A variable such as `run` may hold another conversation by now.
-            is_reused = named.id != self._word and self._starter_of(named.id) not in (None, receipt.starter)
-            if not is_reused:
-                return named
+        # A variable such as `run` may hold another conversation by now.
+        if named is not None and self._starter_of(named.id) in (None, receipt.starter):
+            return named
         successor = self.book.core.run_of_cell.get(receipt.starter or "")
         if successor is None or self.book.core.snapshot_of(successor) is None:
             return Run(self.book, before.run)
@@ -278,25 +347,22 @@ class CellRequest:
 
     def note_started(self, run: str) -> None:
         """Note that this magic has started a run or found it again, so that later cells follow its new tries."""
-        self.book.core.run_of_cell[text_token(f"{self._cell} {self._slot}")] = run
+        self.book.core.run_of_cell[text_token(f"{self.origin.cell or self._cell} {self._slot}")] = run
 
     def receipt(self, run: str, *, any_try: bool = False) -> Receipt | None:
         """Return the newest receipt of this request for a run, or for any try of its cell."""
         request = self.id_for(run)
-        for receipt in reversed(self._own(run)):
-            is_for_run = first_try(receipt.run) == first_try(run) if any_try else receipt.run == run
+        for receipt in reversed(self._known(run)):
+            is_for_run = receipt.line == first_try(run) if any_try else receipt.run == run
             if receipt.request == request and is_for_run and (not run or self._run_of(receipt)):
-                self._remember(receipt)
+                self._keep(receipt.model_copy(update=self._identity))
                 return receipt
         return None
 
     def history(self, run: str) -> list[Receipt]:
         """Return this magic's receipts for all tries of a conversation, whatever its text was, newest first."""
         request = self.id_for(run)
-        receipts = self._own(run)
-        if not self.origin.cell:
-            receipts = [*(receipt for receipt in receipts if receipt.request == request), *self._of_cell()]
-        of_line = [receipt for receipt in reversed(receipts) if first_try(receipt.run) == first_try(run)]
+        of_line = [receipt for receipt in reversed(self._known(run)) if receipt.line == first_try(run)]
         # If a line was deleted from the cell, this magic has the slot of one that is still there.
         unclaimed = [receipt for receipt in of_line if receipt.request not in _execution.messages]
         return [receipt for receipt in unclaimed if receipt.request == request or receipt.slot == self._slot]
@@ -310,36 +376,40 @@ class CellRequest:
         snapshot = self.book.core.snapshot_of(run) if run else None
         receipt = Receipt(
             request=self.id_for(run),
-            slot=self._slot,
-            origin=self.origin,
+            text=self._text,
             run=run,
             created=snapshot.created if snapshot else "",
             word=self._word,
             starter=self._starter or self._starter_of(run),
             result=result,
+            **self._identity,
         )
-        self._remember(receipt)
-        stored = self._load(run)
-        if stored[-1:] == [receipt]:
-            return
-        others = [other for other in stored if other != receipt]
-        data = _Receipts(receipts=[*others, receipt]).model_dump_json().encode()
-        self.book.core.service.call(self.book.core.connection.blobs.put, self._object_name(run), data)
+        self._keep(receipt)
 
-    def _remember(self, receipt: Receipt) -> None:
-        if not self.origin.cell:
-            others = [other for other in _receipts.get(self._cell, ()) if other != receipt]
-            _receipts[self._cell] = [*others, receipt]
+    @property
+    def _identity(self) -> dict[str, Any]:
+        return {"origin": self.origin, "slot": self._slot, "repeat": self._repeat}
+
+    def _keep(self, receipt: Receipt) -> None:
+        receipts.store(self.book, receipt, self._shared_list(receipt.run), self._cell)
+
+    def _known(self, run: str) -> list[Receipt]:
+        """Return this cell's receipts, after those that have its request id for a conversation."""
+        request = self.id_for(run)
+        shared = [receipt for receipt in self._load(self._shared_list(run)) if receipt.request == request]
+        return [*shared, *self._of_cell()]
 
     def _of_cell(self) -> list[Receipt]:
         """Return the receipts that are known to be this cell's, oldest first."""
-        return self._own("") if self.origin.cell else _receipts.get(self._cell, [])
+        if self.origin.cell:
+            return self._load(receipts.list_of_cell(self.origin.cell))
+        return receipts.made_by(self._cell)
 
     def _latest(self) -> Receipt | None:
         """Return the newest receipt of this request, or else that of the text from which it was edited."""
-        receipts = self._of_cell()
-        same = [receipt for receipt in receipts if receipt.request == self.id_for(receipt.run)]
-        edited = [receipt for receipt in receipts if receipt.slot == self._slot]
+        own = self._of_cell()
+        same = list(filter(self._is_same, own))
+        edited = [receipt for receipt in own if receipt.slot == self._slot]
         return next(reversed(same or edited), None)
 
     def _run_of(self, receipt: Receipt) -> RunSnapshot | None:
@@ -355,17 +425,9 @@ class CellRequest:
             return run.origin.starter
         return None
 
-    def _own(self, run: str) -> list[Receipt]:
+    def _load(self, name: str) -> list[Receipt]:
         """Return the receipts of this notebook, oldest first. A copy of it has the same cell ids."""
-        return [receipt for receipt in self._load(run) if whose(receipt.origin, self.origin) != "other"]
+        return [receipt for receipt in receipts.load(self.book, name) if whose(receipt.origin, self.origin) != "other"]
 
-    def _load(self, run: str) -> list[Receipt]:
-        data = self.book.core.service.call(self.book.core.connection.blobs.get, self._object_name(run))
-        if data:
-            return _Receipts.model_validate_json(data).receipts
-        return []
-
-    def _object_name(self, run: str) -> str:
-        if self.origin.cell:
-            return f"{CELL_RECEIPTS}/{text_token(self.origin.cell)}"
-        return f"{first_try(run) or CELL_RECEIPTS}/receipts"
+    def _shared_list(self, run: str) -> str:
+        return receipts.list_of_run(run) if is_unattended() else receipts.list_of_text(self._text)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar, cast
 
@@ -21,6 +22,7 @@ from agentbook.base.errors import AgentbookError, ConfigError, RunNotFound
 from agentbook.base.ids import check_any_run_id, first_try, try_number
 from agentbook.base.notices import echo
 from agentbook.book import Run
+from agentbook.book.runtime.notebook_origin import own_name
 from agentbook.notebook.cell_requests import (
     CellRequest,
     last_run,
@@ -103,13 +105,17 @@ class AgentbookMagics(Magics):
         if isinstance(named, Run):
             return named
         book = agentbook.current()
-        if book.core.snapshot_of(check_any_run_id(text)) is None:
-            raise RunNotFound(f"Run {text!r} not found in this book. List the runs with %runs.")
-        return Run(book, text)
+        text = self.expanded_id(text)
+        for run_id in dict.fromkeys([own_name(check_any_run_id(text)), text]):
+            if book.core.snapshot_of(run_id) is not None:
+                return Run(book, run_id)
+        raise RunNotFound(f"Run {text!r} not found in this book. List the runs with %runs.")
 
     def run_before(self, line: str) -> tuple[Run | None, str]:
         """Split a magic's line into a run and the remaining text. The first word selects the run, if it names one."""
         word, _, rest = line.strip().partition(" ")
+        if re.fullmatch(r"\{\w+\}", word.strip("'\"")):
+            return None, line.strip()  # the message starts with a variable
         try:
             return self.handle(word.strip("'\"")), rest.strip()
         except (RunNotFound, ConfigError):
@@ -121,7 +127,7 @@ class AgentbookMagics(Magics):
             request = CellRequest(agentbook.current(), magic_name, text)
             return request, request.address(None)
         named = self.handle(word)
-        request = CellRequest(named.book, magic_name, text, word)
+        request = CellRequest(named.book, magic_name, text, self.expanded_id(word))
         return request, request.address(named)
 
     def assign(self, value: T, name: str | None) -> T:

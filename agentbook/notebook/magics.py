@@ -23,7 +23,7 @@ from agentbook.agents.worker.forks import fork_id
 from agentbook.agents.worker.who_executes_a_run import ask_owner
 from agentbook.base import codec
 from agentbook.base.errors import RunNotFound
-from agentbook.base.ids import OPENING, first_try, text_token, try_number
+from agentbook.base.ids import OPENING, check_run_id, first_try, text_token, try_number
 from agentbook.base.notices import echo
 from agentbook.book import Book, Run
 from agentbook.book.book import open_books
@@ -35,7 +35,7 @@ from agentbook.book.forks.compare import compare_named
 from agentbook.book.listings import DEFAULT_LIMIT
 from agentbook.book.recordings.recording import Models
 from agentbook.book.run import execute, snapshot_of
-from agentbook.book.runtime.notebook_origin import here, whose
+from agentbook.book.runtime.notebook_origin import here, own_name, whose
 from agentbook.book.tries import CurrentCode
 from agentbook.crashlab import Exploration, explore, failpoints, parse_fault
 from agentbook.crashlab.faults import disarm, install, place
@@ -53,6 +53,7 @@ from agentbook.notebook.cell_messages import (
 )
 from agentbook.notebook.cell_requests import (
     CellRequest,
+    UnidentifiedCell,
     executing_cell,
     newest_of,
     repeated_id,
@@ -137,7 +138,7 @@ class TurnMagics(AgentbookMagics):
         origin = executing_cell().model_copy(update=noted)
         turn = TurnCell(CellAgent(book, code, laboratory.armed), text, content, origin, rerun)
         laboratory.armed = None
-        card = turn.named_run(self.expanded_id(args.run)) if args.run else turn.own_run()
+        card = turn.named_run(own_name(check_run_id(self.expanded_id(args.run)))) if args.run else turn.own_run()
         self._update_variables(card.run)
         self.assign(card.run, args.o)
         if args.o:
@@ -191,7 +192,7 @@ class TurnMagics(AgentbookMagics):
             if text:
                 raise UsageError(f"Run {text!r} not found. List the runs with %runs, and write the message on line 2.")
             text = cell.strip()
-        elif text and run is None and _looks_like_an_id(text.split()[0]):
+        elif text and run is None and _looks_like_an_id(self._as_id(text.split()[0])):
             raise UsageError(
                 f"Run {text.split()[0]!r} not found in this book. List the runs with %runs. If the word is part of "
                 "your message, name a run before it."
@@ -200,10 +201,19 @@ class TurnMagics(AgentbookMagics):
             raise UsageError(f"Usage: {name} [RUN] TEXT")
         return flags | more_flags, word, text
 
+    def _as_id(self, word: str) -> str:
+        return word if word.startswith("{") else self.expanded_id(word)
+
     def _send_once(self, mode: Mode, word: str | None, text: str, flags: set[str]) -> RunCard:
         content = text if "--raw" in flags else self.expanded(text)
         rerun = _rerun(again="--again" in flags, keep="--keep" in flags)
-        request, run = self.addressed(mode, text, word)
+        try:
+            request, run = self.addressed(mode, text, word)
+        except UnidentifiedCell as doubt:
+            if doubt.receipt is None or rerun == "again":
+                raise
+            echo(f"{doubt} The card shows the recorded message.")
+            return RunCard(Run(agentbook.current(), doubt.receipt.run), message=doubt.receipt.result, typed=text)
         agent = None
         if mode == "follow_up":
             run = newest_of(run)
@@ -656,13 +666,11 @@ class CrashMagics(AgentbookMagics):
         pause = args.pause or "after_result"
         _check_failpoint(pause)
         fault = parse_fault(pause, "stall")
-        origin = executing_cell()
-        plan = Plan(agent, args.text, origin, fault, pauses=True, steer=args.steer, saga=args.saga)
-        identity = repr((origin.cell, agent.name, args.text, pause))
-        if args.saga:
-            identity += " saga"
-        run_id = f"crash-{text_token(identity)[:12]}"
         book = agentbook.current()
+        request = CellRequest(book, "crash", repr((agent.name, args.text, pause, args.saga)))
+        plan = Plan(agent, args.text, request.origin, fault, pauses=True, steer=args.steer, saga=args.saga)
+        run_id = own_name(f"crash-{request.id_for('')[-12:]}")
+        request.record("")
         run = show_experiment(book, plan, run_id, again=args.again)
         book.last_run = run.id
         self.assign(run, args.o)

@@ -10,6 +10,7 @@ from agentbook.base.errors import OperationRejected, RunEnded
 from agentbook.base.ids import OPENING, check_run_id, first_try, text_token
 from agentbook.base.notices import echo
 from agentbook.book import Book, Run
+from agentbook.book.run import snapshot_of
 from agentbook.book.runtime.notebook_origin import name_now, whose
 from agentbook.book.tries import Message, can_have_tries
 from agentbook.durable.runs import idempotent_start, storage
@@ -52,7 +53,19 @@ class TurnCell:
 
     def own_run(self) -> RunCard:
         """Show the newest try of a cell without ``--run``, or start one."""
-        runs = self._earlier_runs()
+        request = CellRequest(self._book, "turn", self.text)
+        card = self._own_card(self._earlier_runs(request))
+        self._note_cell(snapshot_of(card.run), request)
+        return card
+
+    def _note_cell(self, run: RunSnapshot, request: CellRequest) -> None:
+        """Unless a run has this cell's id, leave a receipt, so that the cell is still its first after an edit."""
+        if self.origin.cell is None and is_unattended():
+            return  # a program's cells never get an id
+        if self.origin.cell is None or run.origin is None or run.origin.cell != self.origin.cell:
+            request.record(run.run, OPENING)
+
+    def _own_card(self, runs: list[RunSnapshot]) -> RunCard:
         free = [run for run in runs if not conversations.is_taken(run.run)]
         # A loop finds the tries of each item by its message, even if the items have moved.
         with_message = [run for run in free if self._has_message(run)]
@@ -66,27 +79,31 @@ class TurnCell:
             return self._current(self._newest(free[0].run))
         return self._opened(self._first_try(), "new")
 
-    def _earlier_runs(self) -> list[RunSnapshot]:
+    def _earlier_runs(self, request: CellRequest) -> list[RunSnapshot]:
         """Return the tries that may be this cell's: the most likely ones first, and otherwise the oldest."""
 
         def doubts(run: RunSnapshot) -> tuple[bool, bool]:
             is_other_agent = not self.origin.cell and run.type != self._agent_name
             return whose(run.origin, self.origin) != "own", is_other_agent
 
+        if self.origin.visitor:
+            return []  # without reading the runs of all earlier visitors
         core = self._book.core
-        runs = [run for run in core.service.call(_unnamed_runs, core.connection) if self._may_be_own(run)]
+        lines = request.lines()
+        runs = [run for run in core.service.call(_unnamed_runs, core.connection) if self._may_be_own(run, lines)]
         return sorted(runs, key=lambda run: (doubts(run), run.created))
 
-    def _may_be_own(self, run: RunSnapshot) -> bool:
+    def _may_be_own(self, run: RunSnapshot, lines: set[str]) -> bool:
         origin = run.origin
-        if origin is None or origin.cell != self.origin.cell:
+        if origin is None or whose(origin, self.origin) == "other":
             return False
-        if not origin.cell and not conversations.is_opened_by_this_cell(run.run):
-            # The same text to another agent is probably another cell, but that guess must not repeat an effect.
-            is_other_cell = run.type != self._agent_name and self.agent.code.agent.read_only
-            if origin.text != self.origin.text or is_other_cell:
-                return False
-        return whose(origin, self.origin) != "other"
+        if self.origin.cell:
+            return origin.cell == self.origin.cell or first_try(run.run) in lines
+        if conversations.is_opened_by_this_cell(run.run):
+            return True
+        # The same text to another agent is probably another cell, but that guess must not repeat an effect.
+        is_other_cell = run.type != self._agent_name and self.agent.code.agent.read_only
+        return origin.text == self.origin.text and not is_other_cell
 
     def _has_message(self, run: RunSnapshot) -> bool:
         return run.origin is not None and run.origin.message == self.origin.message
@@ -112,7 +129,7 @@ class TurnCell:
     def _unused_id(self) -> str:
         core = self._book.core
         used = set(map(first_try, core.service.call(storage.ids, core.connection)))
-        cell = self.origin.trail if self.origin.cell is None else self.origin.cell
+        cell = self.origin.visitor or self.origin.cell or self.origin.trail
         stem = f"{self._agent_name[:40]}-{text_token(f'{cell} {self._agent_name} {self.text}')[:10]}"
         run_id = stem
         number = 1
@@ -132,11 +149,13 @@ class TurnCell:
             RunEnded: The run has ended, and this text is new.
         """
         newest = newest_of(Run(self._book, check_run_id(name)))
+        request = CellRequest(self._book, "follow_up", self.text, name)
         if self._book.core.snapshot_of(newest.id) is None:
-            return self._opened(self.agent.first_try(name, self._opening), "new")
+            card = self._opened(self.agent.first_try(name, self._opening), "new")
+            self._note_cell(snapshot_of(card.run), request)
+            return card
         run = self._newest(name)
         self._check_notebook(run, name)
-        request = CellRequest(self._book, "follow_up", self.text, name)
         is_first_cell = self._is_first_cell(run, request)
         if run.what != "agent" or (run.type != self._agent_name and not (is_first_cell and is_of_turn(run))):
             raise OperationRejected(
@@ -145,8 +164,7 @@ class TurnCell:
             )
         if not is_first_cell:
             return self._follow_up(run, request)
-        if self.origin.cell and (run.origin is None or run.origin.cell != self.origin.cell):
-            request.record(run.run, OPENING)  # so that the cell is still the first after an edit of its text
+        self._note_cell(run, request)
         return self._current(run)
 
     def _check_notebook(self, run: RunSnapshot, name: str) -> None:
@@ -159,6 +177,8 @@ class TurnCell:
                 "run_conflict",
             )
         elif origin.nameless and origin.trail not in trail and conversations.shown_since_opening(name) is None:
+            if is_unattended() and origin.text == self.origin.text:
+                return  # a job's parameters are among the cells above
             echo(
                 f"Run {name} was started by another notebook in this folder, or by other cells. {_omit_run_hint(name)}"
             )

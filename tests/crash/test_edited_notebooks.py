@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 from support import tiers
-from support.edited_notebooks import ONLY_READS, Source, User
+from support.edited_notebooks import ONLY_READS, Source, User, UserOfVsCode
 from support.kernels import Kernel
 
 STEPS = 10
@@ -16,11 +16,11 @@ COUNT = int(os.environ.get("EDITED_NOTEBOOKS") or tiers.times(15))
 SEEDS = [int(os.environ["SEED"])] if os.environ.get("SEED") else range(COUNT)
 
 OPENINGS = [
-    (Source(), User.run_all),
-    (ONLY_READS, User.run_all),
-    (Source(), User.steer),
-    (Source(approve=True), User.deny),
-    (Source(), User.kill),
+    (Source(), "run_all"),
+    (ONLY_READS, "run_all"),
+    (Source(), "steer"),
+    (Source(approve=True), "deny"),
+    (Source(), "kill"),
 ]
 """A steer, a denial or a kill must sometimes come first. Once all bills are paid, any other payment asks anyway."""
 
@@ -37,8 +37,8 @@ def open_notebook(reader, tmp_path):
     )
     (tmp_path / "shop.ipynb").touch()
 
-    def opened(source, seed=0):
-        user = User(reader, kernel, source, seed)
+    def opened(source, seed=0, kind=User):
+        user = kind(reader, kernel, source, seed)
         user.open()
         return user
 
@@ -66,8 +66,8 @@ def test_a_steer_an_edit_and_a_kill_between_two_tries_keep_the_invariants(open_n
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_actions_keep_the_invariants(open_notebook, seed):
     source, first_action = OPENINGS[seed % len(OPENINGS)]
-    user = open_notebook(source, seed)
-    first_action(user)
+    user = open_notebook(source, seed, UserOfVsCode if seed % 2 else User)
+    getattr(user, first_action)()
 
     user.act_at_random(STEPS)
 

@@ -192,11 +192,12 @@ def test_crashed_cell_resumes_but_leaves_a_later_cells_message_alone(kernel, led
 def test_a_cell_whose_agent_was_renamed_pays_again_only_if_asked(kernel, ledger, cell_id):
     def cell(name, options=""):
         ran(kernel, f"payer = Agent({name!r}, model=holder.model, tools=holder.tools)")
-        assert ran(kernel, f"%%turn payer --wait {options}\nrenamed", **cell_id).answer == "done"
+        assert ran(kernel, f"%%turn payer --wait {options}\n{text}", **cell_id).answer == "done"
         return ledger.count("pay") - before
 
     before = ledger.count("pay")
-    kernel.open_gate("renamed")
+    text = f"renamed-{len(cell_id)}"
+    kernel.open_gate(text)
     assert [cell("old"), cell("new"), cell("old"), cell("new", "--again"), cell("new")] == [1, 1, 1, 2, 2]
 
 

@@ -22,6 +22,7 @@ from agentbook import Book, Run
 from agentbook.base.ids import first_try, root_of, try_number
 from agentbook.durable.runs import storage
 from support.kernels import Cell, Kernel
+from support.vs_code import Document
 from support.widget_requests import ask
 
 DEFINITIONS = ("variables", "tools", "agents")
@@ -163,6 +164,9 @@ class User:
 
     def open(self) -> None:
         self.kernel.start()
+        self._define()
+
+    def _define(self) -> None:
         assert not self.kernel.execute(_SETUP, cellId="setup").errors
         for name in DEFINITIONS:
             self._execute(name)
@@ -331,11 +335,14 @@ class User:
     def _execute_all(self, options: str, *, approves: bool | None = None) -> None:
         self._note(f"Run All {options}")
         for name in (*DEFINITIONS, *CONVERSATION, "batch"):
-            cell = self.kernel.begin(self.source.cell(name, options), cellId=name)
+            cell = self._send(name, options)
             self._finish(name, cell, decides=bool(options), approves=approves)
 
     def _begin(self, name: str, options: str = "") -> Cell:
         self._note(f"run {name} {options}")
+        return self._send(name, options)
+
+    def _send(self, name: str, options: str) -> Cell:
         return self.kernel.begin(self.source.cell(name, options), cellId=name)
 
     def _execute(self, name: str, options: str = "") -> None:
@@ -459,6 +466,35 @@ class User:
             self._note(f"the trap at {place} {nth} has {'' if self._is_sprung else 'not '}sprung")
             for name in (TRAP, SPRUNG, "arrivals"):
                 (folder / name).unlink(missing_ok=True)
+
+
+class UserOfVsCode(User):
+    """Saves now and then, so the file usually lacks the latest edits. It has each cell before the kernel is killed."""
+
+    def __init__(self, book: Book, kernel: Kernel, source: Source, seed: int = 0) -> None:
+        super().__init__(book, kernel, source, seed)
+        self._document = Document(kernel, "shop.ipynb")
+        self._editor = {name: self._document.add(source.cell(name)) for name in (*DEFINITIONS, *CONVERSATION, "batch")}
+        self._saving = random.Random(seed)
+
+    def open(self) -> None:
+        self.kernel.start()
+        self._document.attach()
+        self._define()
+
+    def kill(self, place: str = "") -> None:
+        self._save()
+        super().kill(place)
+
+    def _save(self) -> None:
+        self._note("save")
+        self._document.save()
+
+    def _send(self, name: str, options: str) -> Cell:
+        self._editor[name].source = self.source.cell(name, options)
+        if self._saving.random() < 0.05:
+            self._save()
+        return self._document.begin(self._editor[name])
 
 
 def _bills(*orders: str) -> list[str]:

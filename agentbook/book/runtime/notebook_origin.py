@@ -6,6 +6,7 @@ import functools
 import json
 import logging
 import os
+import secrets
 import socket
 import sys
 import threading
@@ -15,14 +16,17 @@ from pathlib import Path
 from typing import Any, Literal
 
 from agentbook.base import system
+from agentbook.base.ids import text_token
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.book.runtime.loop_thread import process_kind
+from agentbook.book.runtime.saved_cells import cells_of, editor
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.runs.snapshots import Origin, RunSnapshot
 
 log = logging.getLogger(__name__)
 
 _SERVER_SECONDS = 2.0
+_THIS_KERNEL = secrets.token_hex(16)
 
 
 class _ActedFor(threading.local):
@@ -40,17 +44,37 @@ def here() -> Origin | None:
         return _acting.origin
     shell = ipython_shell()
     request = shell.get_parent()
-    metadata = request.get("metadata", {})
-    cell = str(metadata.get("cellId") or metadata.get("colab", {}).get("cell_id") or "")
     path = (
         shell.user_ns.get("__vsc_ipynb_file__")
         or _path_by_server(request.get("msg_id"))
         or os.environ.get("JPY_SESSION_NAME", "")
     )
     notebook = Path(shell.starting_dir, path).resolve()
-    # VS Code's cell id contains the cell's index, which may change when the notebook is reopened.
-    stable_id = "" if cell.startswith("vscode-") else cell or None
-    return Origin(notebook=str(notebook), host=socket.gethostname(), inode=_inode(notebook), cell=stable_id)
+    cell = cell_named_in(request)
+    uri = editor.note(request)
+    if uri is not None:
+        match = editor.match(uri, notebook)
+        cell = match.id if match else None
+    host = socket.gethostname()
+    return Origin(notebook=str(notebook), host=host, inode=_inode(notebook), cell=cell, visitor=visitor())
+
+
+def cell_named_in(request: dict[str, Any]) -> str | None:
+    """Return the front end's name for the cell of an ``execute_request``. Except in VS Code, that is the cell's id."""
+    metadata = request.get("metadata", {})
+    return str(metadata.get("cellId") or metadata.get("colab", {}).get("cell_id") or "") or None
+
+
+def visitor() -> str:
+    """Return a token for the visitor of an application, or "" outside one. Voilà starts a kernel for each visitor."""
+    return _THIS_KERNEL if "VOILA_BASE_URL" in os.environ and process_kind() == "kernel" else ""
+
+
+def own_name(name: str) -> str:
+    """Return the id of the conversation that a cell calls `name`. Each visitor has one of their own."""
+    if not visitor():
+        return name
+    return f"{name[:47]}-{text_token(f'{visitor()} {name}')[:16]}"
 
 
 @contextmanager
@@ -87,10 +111,12 @@ def _path_by_server(_execution: str | None) -> Path | None:
 def whose(original: Origin | None, now: Origin | None) -> Literal["own", "other", "gone"]:
     """Return whether a run belongs to this notebook, another one, or one that no longer exists.
 
-    If either side is not a notebook, the result is ``own``.
+    If either side is not a notebook, the result is ``own``. Each visitor counts as a notebook.
     """
     if original is None or now is None:
         return "own"
+    if original.visitor != now.visitor:
+        return "other"
     found = _found(original, now)
     if found is not None:
         return "own" if str(found) == now.notebook else "other"
@@ -99,6 +125,8 @@ def whose(original: Origin | None, now: Origin | None) -> Literal["own", "other"
 
 def name_now(original: Origin, now: Origin) -> str:
     """Return the current name of a run's notebook, or its path if it is in another folder."""
+    if original.visitor:
+        return original.name
     path = _found(original, now) or Path(original.notebook)
     return path.name if path.parent == Path(now.notebook).parent else str(path)
 
@@ -147,8 +175,4 @@ def _inode(path: Path) -> int | None:
 
 
 def _contains_cell(path: Path, cell: str | None) -> bool:
-    try:
-        cells: list[dict[str, Any]] = json.loads(path.read_bytes())["cells"]
-    except (OSError, ValueError, KeyError):
-        return False
-    return bool(cell) and any(entry.get("id") == cell for entry in cells)
+    return cell is not None and any(saved.id == cell for saved in cells_of(path))

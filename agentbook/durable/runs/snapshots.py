@@ -101,7 +101,8 @@ class Origin(_SnapshotPart):
         notebook: the notebook's path, or its folder if the front end reports no name.
         host: the machine that the path refers to.
         inode: the notebook file's inode, used to find it after a rename.
-        cell: the cell id. Empty if the front end has no stable ids, None if it reports no cell.
+        cell: the cell's id, if the front end or the saved file tells it.
+        visitor: the token of an application's visitor, whose runs are not those of the next one.
         trail: for a ``%%turn``, a digest of the source of all cells executed before it.
         text: for a ``%%turn``, a digest of its text before variables were inserted.
         message: for a ``%%turn``, a digest of its text with the variables.
@@ -113,6 +114,7 @@ class Origin(_SnapshotPart):
     host: str = ""
     inode: int | None = None
     cell: str | None = None
+    visitor: str = ""
     trail: str = ""
     text: str = ""
     message: str = ""
@@ -130,6 +132,8 @@ class Origin(_SnapshotPart):
 
     @property
     def name(self) -> str:
+        if self.visitor:
+            return "a visitor"
         return "a notebook" if self.nameless else PurePath(self.notebook).name
 
 

@@ -1,0 +1,152 @@
+"""Find the cells that VS Code executes in the notebook's saved file, which has their ids (internals/notebook.md).
+
+VS Code names a cell by a URI with a number. When a notebook is opened, each number is the cell's index. A cell keeps
+its number until the notebook is closed, and a new cell gets a higher one than any before.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import re
+import threading
+from pathlib import Path
+from typing import Any, NamedTuple
+
+_NUMBER = re.compile(r"#(?:W([0-6])|X([0-6]{2})|Y([0-6]{3})|Z([0-6]{4}))s")
+"""The number is in base 7, after a letter for its length."""
+
+
+class SavedCell(NamedTuple):
+    id: str | None
+    source: str
+
+
+class Match(NamedTuple):
+    """A cell's id in the file. Unless `is_certain`, the executed cell may be an unsaved copy, or a neighbor."""
+
+    id: str
+    is_certain: bool
+
+
+def cells_of(notebook: Path) -> tuple[SavedCell, ...]:
+    """Return the cells of a notebook's file, or none if it cannot be read."""
+    try:
+        status = notebook.stat()
+    except OSError:
+        return ()
+    return _read(notebook, (status.st_ino, status.st_size, status.st_mtime_ns))
+
+
+@functools.lru_cache(maxsize=4)
+def _read(notebook: Path, _version: object) -> tuple[SavedCell, ...]:
+    try:
+        return tuple(map(_saved_cell, json.loads(notebook.read_bytes())["cells"]))
+    except (OSError, ValueError, LookupError, TypeError, AttributeError):  # not a notebook, or only half written
+        return ()
+
+
+def _saved_cell(cell: dict[str, Any]) -> SavedCell:
+    source = "".join(cell["source"]) if cell["cell_type"] == "code" else ""
+    return SavedCell(str(cell["id"]) if cell.get("id") else None, _normalized(source))
+
+
+def _normalized(source: str) -> str:
+    return source.replace("\r\n", "\n").strip()
+
+
+def _number_in(uri: str) -> int | None:
+    found = _NUMBER.search(uri)
+    return int(found[found.lastindex or 0], 7) if found else None
+
+
+def _magic_of(source: str) -> list[str]:
+    return source.split()[:1] if source.startswith("%") else []
+
+
+class Editor:
+    """The cells that VS Code has executed in this kernel, by URI. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._session: object = None
+        self._requests: set[str] = set()
+        self._sources: dict[str, str] = {}  # in the order of their latest execution
+        self._matches: dict[str, Match] = {}
+
+    def note(self, request: dict[str, Any]) -> str | None:
+        """Note the source in an ``execute_request``. Return its cell's URI, or None if VS Code has not sent it."""
+        uri = str(request.get("metadata", {}).get("cellId"))
+        if not uri.startswith("vscode-"):
+            return None
+        with self._lock:
+            if request["header"]["msg_id"] in self._requests:
+                return uri  # a thread may still belong to an earlier execution
+            self._requests.add(request["header"]["msg_id"])
+            session = request["header"].get("session")
+            if session != self._session:  # a remote kernel outlives the numbers
+                self._session = session
+                self._sources.clear()
+                self._matches.clear()
+            self._sources.pop(uri, None)
+            self._sources[uri] = _normalized(request["content"].get("code", ""))
+        return uri
+
+    def has_executed(self, uri: str) -> bool:
+        return uri in self._sources
+
+    def match(self, uri: str, notebook: Path) -> Match | None:
+        """Return the saved cell that an executed one is, if the file tells."""
+        cells = cells_of(notebook)
+        with self._lock:
+            before = self._matches.get(uri)
+            if before and before.is_certain and (not cells or any(cell.id == before.id for cell in cells)):
+                return before  # whatever edits are still unsaved
+            self._matches.pop(uri, None)
+            found = self._find(uri, cells) if uri in self._sources else None
+            if found is not None:
+                self._matches = {other: match for other, match in self._matches.items() if match.id != found.id}
+                self._matches[uri] = found
+            return found
+
+    def has_run_down_from(self, uri: str, notebook: Path) -> bool:
+        """Return whether the file's cells from this one on have just been executed in their order, as in Run All."""
+        with self._lock:
+            uris = list(self._sources)
+        if uri not in uris:
+            return False
+        matches = [self.match(executed, notebook) for executed in uris[uris.index(uri) :]]
+        ids = [match.id if match else "" for match in matches]
+        saved = [cell.id for cell in cells_of(notebook) if cell.source]
+        return ids[0] in saved and saved[saved.index(ids[0]) :][: len(ids)] == ids
+
+    def _find(self, uri: str, cells: tuple[SavedCell, ...]) -> Match | None:
+        source = self._sources[uri]
+        number = _number_in(uri)
+        may_be_unsaved = number is not None and number >= len(cells)
+        in_place = None if number is None or may_be_unsaved or self._have_moved(cells) else cells[number]
+        if in_place and in_place.source == source:
+            return Match(in_place.id, is_certain=True) if in_place.id else None
+
+        taken = {match.id for match in self._matches.values()}
+        equal = [cell.id for cell in cells if cell.source == source and cell.id not in taken]
+        if len(equal) == 1 and equal[0]:
+            return Match(equal[0], is_certain=not may_be_unsaved)
+
+        # The cell was edited before its first execution in this kernel, and the edit is not saved.
+        if equal or in_place is None or in_place.id is None or in_place.id in taken:
+            return None
+        is_same_magic = _magic_of(source) and _magic_of(source) == _magic_of(in_place.source)
+        return Match(in_place.id, is_certain=False) if is_same_magic else None
+
+    def _have_moved(self, cells: tuple[SavedCell, ...]) -> bool:
+        """Return whether an executed cell shows that the numbers are no longer the indexes in the file."""
+        saved = {cell.source for cell in cells}
+        for uri, source in self._sources.items():
+            number = _number_in(uri)
+            if number is not None and number < len(cells) and source in saved and cells[number].source != source:
+                return True
+        return False
+
+
+editor = Editor()

@@ -1,0 +1,269 @@
+"""Which cell a magic is in VS Code, in a front end without cell ids, and for each visitor of Voilà."""
+
+from __future__ import annotations
+
+from itertools import count
+
+import pytest
+from agents.ledger import Ledger
+from support.kernels import Kernel
+from support.vs_code import Document
+
+from agentbook.base.settings import Settings
+from agentbook.jetstream.server import embedded
+
+numbers = count()
+
+AGENT = """
+async def clerk(request):
+    heard = [message.content for message in request.messages if message.role == "user"]
+    if heard[-1].startswith("pay") and request.messages[-1].role == "user":
+        return ToolCall("pay", {"what": f"{heard[0]}: {heard[-1]}"})
+    return " | ".join(heard)
+
+clerk = Agent("clerk", model=clerk, tools=[pay])
+"""
+
+# Empties what a kernel knows of cells and runs. The slow cases restart a real kernel instead.
+FORGET = """
+from agentbook.book.runtime import saved_cells
+from agentbook.notebook import cell_requests, receipts
+for known in (cell_requests._claims, receipts._made, receipts._unsaved, book.core.run_of_cell):
+    known.clear()
+cell_requests.conversations.__init__()
+saved_cells.editor.__init__()
+book.last_run = None
+"""
+
+
+class Session:
+    """A user's notebook in VS Code, and the payments that were made from it."""
+
+    def __init__(self, kernel, restart):
+        self.kernel = kernel
+        self.number = next(numbers)
+        self.document = Document(kernel, f"shop{self.number}.ipynb")
+        self._restart = restart
+        self._before = len(self._payments())
+
+    def restart(self):
+        self._restart()
+        self.document.attach()
+
+    def reopen(self):
+        self.document.renumber()
+        self.restart()
+
+    def write(self, *sources):
+        """Add cells and execute them, without saving."""
+        cells = [self.document.add(source) for source in sources]
+        for cell in cells:
+            assert self.document.run(cell).text == ""
+        return cells
+
+    def save(self):
+        """Save, and wait until the kernel has noticed."""
+        self.document.save()
+        self.kernel.until(lambda: self.kernel.value("len(__import__('agentbook').notebook.receipts._unsaved)") == "0")
+
+    def asks(self, cell, source):
+        """Execute an edited cell, and return whether its payment waits for an approval."""
+        self.document.run(cell, source)
+        return "pay" in self.kernel.value("[item.prompt for item in book.get(book.last_run).pending(DEADLINE)]")
+
+    @property
+    def paid(self):
+        return self._payments()[self._before :]
+
+    def _payments(self):
+        return [entry.key for entry in Ledger(self.kernel.folder / "ledger").entries() if entry.name == "pay"]
+
+
+@pytest.fixture(params=["forgetting", pytest.param("restarting", marks=pytest.mark.slow)])
+def session(request, kernel, setup_cell):
+    def restart():
+        if request.param == "restarting":
+            kernel.stop()
+            kernel.start().execute(setup_cell)
+        assert not kernel.execute(AGENT + FORGET * (request.param == "forgetting")).errors
+
+    session = Session(kernel, restart)
+    session.restart()
+    return session
+
+
+def two_orders(session):
+    return session.write("%%turn clerk --wait\nA", "%followup --wait pay", "%%turn clerk --wait\nB")
+
+
+@pytest.mark.rule("recorded-work-is-not-repeated")
+@pytest.mark.parametrize("saved", ["before", "afterwards", "never"])
+def test_in_vs_code_a_cell_is_the_same_after_a_restart_whenever_it_is_saved(session, saved):
+    document = session.document
+    sources = ["%%turn clerk --wait\nA", "%followup --wait pay", "%%turn clerk --wait\nB", "%followup --wait pay"]
+    cells = [document.add(source) for source in sources]
+    if saved == "before":
+        document.save()
+    for _ in range(2):
+        assert [document.run(cell).answer for cell in cells] == ["A", "A | pay", "B", "B | pay"]
+        session.restart()
+        if saved == "afterwards":
+            document.save()
+    assert session.paid == ["A: pay", "B: pay"]
+
+
+@pytest.mark.rule("recorded-work-is-not-repeated")
+@pytest.mark.parametrize("options", ["", "--run order-{}"])
+@pytest.mark.parametrize("saves_the_edit", [True, False])
+def test_in_vs_code_an_edit_in_the_next_session_asks(session, options, saves_the_edit):
+    options = options.format(session.number)
+    (turn,) = session.write(f"%%turn clerk --wait {options}\npay 30")
+    session.save()
+    session.reopen()
+    turn.source = f"%%turn clerk {options}\npay 40"
+    if saves_the_edit:
+        session.document.add("x = 1", at=0)
+        session.document.save()
+    assert session.asks(turn, turn.source)
+    assert session.paid == ["pay 30: pay 30"]
+
+
+@pytest.mark.parametrize("saves_the_edit", [True, False])
+def test_in_vs_code_an_edited_follow_up_starts_a_try(session, saves_the_edit):
+    turn, follow_up = session.write("%%turn clerk --wait\nA", "%followup --wait pay 30")
+    session.save()
+    session.reopen()
+    follow_up.source = "%followup pay 40"
+    if saves_the_edit:
+        session.document.save()
+    session.document.run(turn)
+    assert session.asks(follow_up, follow_up.source)
+    assert session.paid == ["A: pay 30"]
+
+
+def test_in_vs_code_a_saved_follow_up_stays_with_its_conversation(session):
+    _, follow_up, other = two_orders(session)
+    session.save()
+    session.reopen()
+    session.document.run(other)
+    shown = session.document.run(follow_up)
+    assert (shown.answer, shown.text) == ("A | pay", "")
+    assert session.document.run(follow_up, "%followup --wait no").answer == "A | no"
+
+
+def test_in_vs_code_run_all_follows_the_order_of_the_saved_cells(session):
+    document = session.document
+    _, deleted, _ = session.write("%%turn clerk --wait\nA", "%followup --wait one", "%followup --wait two")
+    document.cells.remove(deleted)
+    document.add("%followup --wait three", at=1)
+    session.save()
+    assert [document.run(cell).answer for cell in document.cells] == ["A", "A | three", "A | three | two"]
+
+
+def test_jupyterlab_recognizes_the_cells_that_vs_code_has_saved(session):
+    cells = two_orders(session)
+    session.save()
+    session.restart()
+    kernel = session.kernel
+    kernel.execute(f"del __vsc_ipynb_file__; os.environ['JPY_SESSION_NAME'] = {str(session.document.path)!r}")
+    assert [kernel.execute(cell.source, cellId=cell.id).answer for cell in cells] == ["A", "A | pay", "B"]
+    assert session.paid == ["A: pay"]
+
+
+@pytest.mark.rule("recorded-work-is-not-repeated")
+@pytest.mark.parametrize("front_end", ["VS Code", "classic"])
+@pytest.mark.parametrize("magic", ["%followup --wait", "%followup run --wait"])
+def test_an_old_follow_up_without_an_id_shows_its_answer_and_sends_nothing(session, front_end, magic):
+    document = session.document
+    execute = document.run if front_end == "VS Code" else lambda cell: session.kernel.execute(cell.source)
+    sources = ["%%turn clerk --wait -o run\nA", f"{magic} pay", "%%turn clerk --wait -o run\nB", f"{magic} more"]
+    first, old, second, new = map(document.add, sources)
+    for cell in (first, old, second):
+        execute(cell)
+    session.restart()
+    execute(second)
+    shown = execute(old)
+    assert shown.answer == "A | pay"
+    assert "Nothing was sent" in shown.text
+    assert execute(new).answer == "B | more"
+    execute(first)
+    assert execute(old).text == ""
+    assert session.paid == ["A: pay"]
+
+
+def test_without_an_id_a_magic_that_cannot_tell_its_run_is_refused(session):
+    cells = [*two_orders(session), *session.write("%followup --wait pay", "%%turn clerk --wait --conversation\nC")]
+    session.restart()
+    for source in ("%followup new", "%cancel", "%steer stop"):
+        assert "has not shown a run yet" in session.document.run(session.document.add(source)).text
+    session.document.run(cells[-1])
+    refusal = session.document.run(cells[1]).text
+    assert "Nothing was sent" in refusal
+    current = session.kernel.value("book.last_run").strip("'")
+    assert current in refusal
+    assert session.document.run(cells[1], f"%followup {current} --wait pay").answer == "C | pay"
+    assert session.paid == ["A: pay", "B: pay", "C: pay"]
+
+
+def test_an_unsaved_copy_of_a_follow_up_never_changes_the_originals_conversation(session):
+    *_, other = two_orders(session)
+    session.save()
+    session.reopen()
+    session.document.run(other)
+    copy = session.document.add("%followup --wait pay")
+    assert "Nothing was sent" in session.document.run(copy).text
+    assert session.document.run(copy, "%followup --wait pay now").answer == "B | pay now"
+
+
+@pytest.mark.slow
+def test_a_crash_cell_is_not_repeated_once_it_is_saved(session):
+    cell = session.document.add('%crash run greeter "hi" --pause after_model')
+    session.document.run(cell)
+    session.document.save()
+    assert "already started" in session.document.run(cell).text
+
+
+@pytest.mark.rule("recorded-work-is-not-repeated")
+def test_a_job_for_each_order_names_its_run_in_every_magic_and_repeats_nothing(session):
+    kernel = session.kernel
+    job = ["%%turn clerk --wait --run {shop}-{order}\n{order}", "%%turn clerk --wait --run log-{shop}-{order}\nlog"]
+    job += ["%followup {shop}-{order} --wait pay", "%followup --wait {order}", "%chat {shop}-{order}"]
+    for started, order in enumerate((41, 42, 42)):
+        session.restart()
+        kernel.execute(
+            f"del __vsc_ipynb_file__\n{order=}\n{started=}\nshop = 'shop{session.number}'", allow_stdin=False
+        )
+        cells = [kernel.execute(source, allow_stdin=False) for source in job]
+        assert [cell.text for cell in cells] == [""] * len(job)
+        assert cells[-1].answer == f"{order} | pay | {order}"
+    assert session.paid == ["41: pay", "42: pay"]
+    assert "not found" in kernel.execute("%followup order-{order} pay", allow_stdin=False).text
+
+
+@pytest.fixture
+def visitors(tmp_path, setup_cell):
+    kernels = [Kernel(tmp_path, VOILA_BASE_URL="/").start() for _ in range(2)]
+    try:
+        for kernel in kernels:
+            assert not kernel.execute(setup_cell + AGENT, allow_stdin=False).errors
+        yield kernels
+    finally:
+        for kernel in kernels:
+            kernel.stop()
+        embedded.down(Settings(dir=tmp_path / "store"), force=True)
+
+
+@pytest.mark.rule("recorded-work-is-not-repeated")
+def test_each_visitor_of_voila_has_conversations_of_their_own(visitors):
+    pages = [
+        ["%%turn clerk --wait -o run\nhi", "%followup --wait {who}"],
+        ["%%turn clerk --wait --run desk\nhi", "%%turn clerk --wait --run desk -o run\n{who}"],
+        ["%%turn clerk --wait --run chat -o run\nhi", "%followup chat --wait {who}"],
+        ["run = book.start(clerk, 'hi', cell='own', conversation=True)\nrun.wait()", "run.follow_up(who);"],
+    ]
+    for who, kernel in zip(("ada", "ben"), visitors, strict=True):
+        kernel.execute(f"who = {who!r}")
+        for page in pages:
+            assert [kernel.execute(source, allow_stdin=False).text for source in page] == ["", ""]
+            assert kernel.value("run.wait()") == f"'hi | {who}'"
+    assert visitors[0].value("len(book.runs())") == "8"
