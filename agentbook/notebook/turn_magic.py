@@ -55,13 +55,12 @@ class TurnCell:
         """Show the newest try of a cell without ``--run``, or start one."""
         request = CellRequest(self._book, "turn", self.text)
         card = self._own_card(self._earlier_runs(request))
-        self._note_cell(snapshot_of(card.run), request)
+        if not is_unattended():  # a program's cells never get an id
+            self._note_cell(snapshot_of(card.run), request)
         return card
 
     def _note_cell(self, run: RunSnapshot, request: CellRequest) -> None:
         """Unless a run has this cell's id, leave a receipt, so that the cell is still its first after an edit."""
-        if self.origin.cell is None and is_unattended():
-            return  # a program's cells never get an id
         if self.origin.cell is None or run.origin is None or run.origin.cell != self.origin.cell:
             request.record(run.run, OPENING)
 

@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 from agents.ledger import Ledger
 from support.kernels import Kernel
-from support.vs_code import Document
+from support.vs_code import Document, uri_of
 
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded
@@ -62,9 +62,13 @@ class Session:
         return cells
 
     def save(self):
-        """Save, and wait until the kernel has noticed."""
+        """Save, and wait until the kernel has noticed without executing another cell."""
+        uris = {uri_of(self.document.path, cell.number) for cell in self.document.cells}
+        waiting = f"print(flush=True)\nwhile {uris}.intersection(receipts._unsaved): time.sleep(0.01)"
+        cell = self.kernel.begin(f"import time\nfrom agentbook.notebook import receipts\n{waiting}")
+        self.kernel.until(lambda: cell.text)
         self.document.save()
-        self.kernel.until(lambda: self.kernel.value("len(__import__('agentbook').notebook.receipts._unsaved)") == "0")
+        assert not cell.wait().errors
 
     def asks(self, cell, source):
         """Execute an edited cell, and return whether its payment waits for an approval."""
@@ -230,9 +234,7 @@ def test_a_job_for_each_order_names_its_run_in_every_magic_and_repeats_nothing(s
     job += ["%followup {shop}-{order} --wait pay", "%followup --wait {order}", "%chat {shop}-{order}"]
     for started, order in enumerate((41, 42, 42)):
         session.restart()
-        kernel.execute(
-            f"del __vsc_ipynb_file__\n{order=}\n{started=}\nshop = 'shop{session.number}'", allow_stdin=False
-        )
+        kernel.execute(f"del __vsc_ipynb_file__\n{order=}\n{started=}\nshop = 'shop{session.number}'")
         cells = [kernel.execute(source, allow_stdin=False) for source in job]
         assert [cell.text for cell in cells] == [""] * len(job)
         assert cells[-1].answer == f"{order} | pay | {order}"

@@ -50,11 +50,8 @@ def here() -> Origin | None:
         or os.environ.get("JPY_SESSION_NAME", "")
     )
     notebook = Path(shell.starting_dir, path).resolve()
-    cell = cell_named_in(request)
     uri = editor.note(request)
-    if uri is not None:
-        match = editor.match(uri, notebook)
-        cell = match.id if match else None
+    cell = cell_named_in(request) if uri is None else editor.id_of(uri, notebook)
     host = socket.gethostname()
     return Origin(notebook=str(notebook), host=host, inode=_inode(notebook), cell=cell, visitor=visitor())
 

@@ -23,7 +23,7 @@ class SavedCell(NamedTuple):
 
 
 class Match(NamedTuple):
-    """A cell's id in the file. Unless `is_certain`, the executed cell may be an unsaved copy, or a neighbor."""
+    """A cell's id in the file. Unless `is_certain`, the executed cell may be an unsaved copy of that one."""
 
     id: str
     is_certain: bool
@@ -60,8 +60,9 @@ def _number_in(uri: str) -> int | None:
     return int(found[found.lastindex or 0], 7) if found else None
 
 
-def _magic_of(source: str) -> list[str]:
-    return source.split()[:1] if source.startswith("%") else []
+def _at_number(uri: str, cells: tuple[SavedCell, ...]) -> SavedCell | None:
+    number = _number_in(uri)
+    return cells[number] if number is not None and number < len(cells) else None
 
 
 class Editor:
@@ -96,18 +97,32 @@ class Editor:
         return uri in self._sources
 
     def match(self, uri: str, notebook: Path) -> Match | None:
-        """Return the saved cell that an executed one is, if the file tells."""
+        """Return the saved cell that an executed one is, if the file has its source, or has had it."""
         cells = cells_of(notebook)
         with self._lock:
             before = self._matches.get(uri)
             if before and before.is_certain and (not cells or any(cell.id == before.id for cell in cells)):
                 return before  # whatever edits are still unsaved
             self._matches.pop(uri, None)
-            found = self._find(uri, cells) if uri in self._sources else None
+            found = self._with_source(uri, cells) if uri in self._sources else None
             if found is not None:
                 self._matches = {other: match for other, match in self._matches.items() if match.id != found.id}
                 self._matches[uri] = found
             return found
+
+    def id_of(self, uri: str, notebook: Path) -> str | None:
+        """Return the id of the executing cell. One whose edit is not saved is the same magic in its place."""
+        match = self.match(uri, notebook)
+        if match is not None:
+            return match.id
+        cells = cells_of(notebook)
+        with self._lock:
+            source = self._sources.get(uri, "")
+            saved = self._in_place(uri, cells)
+            if saved is None or saved.id in self._taken() or any(cell.source == source for cell in cells):
+                return None
+        is_same_magic = source.startswith("%") and source.split()[:1] == saved.source.split()[:1]
+        return saved.id if is_same_magic else None
 
     def has_run_down_from(self, uri: str, notebook: Path) -> bool:
         """Return whether the file's cells from this one on have just been executed in their order, as in Run All."""
@@ -115,38 +130,33 @@ class Editor:
             uris = list(self._sources)
         if uri not in uris:
             return False
-        matches = [self.match(executed, notebook) for executed in uris[uris.index(uri) :]]
-        ids = [match.id if match else "" for match in matches]
+        ids = [self.id_of(executed, notebook) or "" for executed in uris[uris.index(uri) :]]
         saved = [cell.id for cell in cells_of(notebook) if cell.source]
         return ids[0] in saved and saved[saved.index(ids[0]) :][: len(ids)] == ids
 
-    def _find(self, uri: str, cells: tuple[SavedCell, ...]) -> Match | None:
+    def _with_source(self, uri: str, cells: tuple[SavedCell, ...]) -> Match | None:
         source = self._sources[uri]
-        number = _number_in(uri)
-        may_be_unsaved = number is not None and number >= len(cells)
-        in_place = None if number is None or may_be_unsaved or self._have_moved(cells) else cells[number]
-        if in_place and in_place.source == source:
-            return Match(in_place.id, is_certain=True) if in_place.id else None
-
-        taken = {match.id for match in self._matches.values()}
+        saved = self._in_place(uri, cells)
+        if saved is not None and saved.source == source:
+            return Match(saved.id, is_certain=True) if saved.id else None
+        taken = self._taken()
         equal = [cell.id for cell in cells if cell.source == source and cell.id not in taken]
-        if len(equal) == 1 and equal[0]:
-            return Match(equal[0], is_certain=not may_be_unsaved)
-
-        # The cell was edited before its first execution in this kernel, and the edit is not saved.
-        if equal or in_place is None or in_place.id is None or in_place.id in taken:
+        if len(equal) != 1 or equal[0] is None:
             return None
-        is_same_magic = _magic_of(source) and _magic_of(source) == _magic_of(in_place.source)
-        return Match(in_place.id, is_certain=False) if is_same_magic else None
+        # A cell that was added after the last save has a number beyond the file's indexes.
+        return Match(equal[0], is_certain=(_number_in(uri) or 0) < len(cells))
 
-    def _have_moved(self, cells: tuple[SavedCell, ...]) -> bool:
-        """Return whether an executed cell shows that the numbers are no longer the indexes in the file."""
+    def _taken(self) -> set[str]:
+        return {match.id for match in self._matches.values()}
+
+    def _in_place(self, uri: str, cells: tuple[SavedCell, ...]) -> SavedCell | None:
+        """Return the saved cell whose index is this cell's number, unless any executed cell is at another index."""
         saved = {cell.source for cell in cells}
-        for uri, source in self._sources.items():
-            number = _number_in(uri)
-            if number is not None and number < len(cells) and source in saved and cells[number].source != source:
-                return True
-        return False
+        for executed, source in self._sources.items():
+            cell = _at_number(executed, cells)
+            if cell is not None and cell.source != source and source in saved:
+                return None
+        return _at_number(uri, cells)
 
 
 editor = Editor()

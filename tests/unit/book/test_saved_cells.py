@@ -21,13 +21,14 @@ def notebook(tmp_path):
 
 
 def last_match(notebook, *executions):
+    """Return the last cell's match, or else the id that is inferred from its place."""
     editor = Editor()
     for message, (number, source, *session) in enumerate(executions):
         uri = uri_of(notebook, number)
         header = {"session": session, "msg_id": message}
         editor.note({"header": header, "metadata": {"cellId": uri}, "content": {"code": source}})
-        match = editor.match(uri, notebook)
-    return match
+        id_ = editor.id_of(uri, notebook)
+    return editor.match(uri, notebook) or id_
 
 
 CASES = {
@@ -40,7 +41,7 @@ CASES = {
     "one of two equal cells": ([(3, "%followup yes")], Match("again", is_certain=True)),
     "equal cells that have moved": ([(0, "%%turn a\nhi"), (3, "%followup yes")], None),
     "edited since": ([(2, "%followup yes"), (2, "print(1)")], Match("yes", is_certain=True)),
-    "edited before": ([(0, "x = 1"), (1, "%%turn a\nho")], Match("turn", is_certain=False)),
+    "edited before": ([(0, "x = 1"), (1, "%%turn a\nho")], "turn"),
     "edited before, among moved cells": ([(2, "x = 1"), (1, "%%turn a\nho")], None),
     "another magic in its place": ([(1, "%followup no")], None),
     "new": ([(4, "%%turn a\nho")], None),
