@@ -210,10 +210,9 @@ class TurnMagics(AgentbookMagics):
         try:
             request, run = self.addressed(mode, text, word)
         except UnidentifiedCell as doubt:
-            if doubt.receipt is None or rerun == "again":
+            if rerun == "again":
                 raise
-            echo(f"{doubt} The card shows the recorded message.")
-            return RunCard(Run(agentbook.current(), doubt.receipt.run), message=doubt.receipt.result, typed=text)
+            return replace(_recorded_message(doubt), typed=text)
         agent = None
         if mode == "follow_up":
             run = newest_of(run)
@@ -235,6 +234,19 @@ class TurnMagics(AgentbookMagics):
         is_from_message = snapshot is not None and snapshot.as_try is not None and snapshot.as_try.starts_at
         if is_from_message and self.user_namespace.get(name) is before and try_number(before.id) < try_number(run.id):
             _assigned[first_try(run.id)] = (name, self.assign(run, name))
+
+
+def _recorded_message(doubt: UnidentifiedCell) -> RunCard:
+    """Return the card of the message that a cell may have sent, and resume its answer. Raise if there is none."""
+    if doubt.receipt is None:
+        raise doubt
+    run = Run(agentbook.current(), doubt.receipt.run)
+    if run.status == "purged":
+        raise doubt
+    echo(f"{doubt} The card shows the recorded message.")
+    if not has_moved_on(run, doubt.receipt.result):
+        continue_here(run)
+    return RunCard(run, found="finished", message=doubt.receipt.result)
 
 
 def _rerun(*, again: bool, keep: bool) -> Rerun:

@@ -129,13 +129,13 @@ def follow_saved_file() -> None:
             match = editor.match(cell, Path(pending[-1][1].origin.notebook))
             if match is None:
                 continue
-            del _unsaved[cell]
             for book, receipt in pending:
                 origin = receipt.origin.model_copy(update={"cell": match.id})
                 try:
                     _add(book, receipt.model_copy(update={"origin": origin}), list_of_text(receipt.text))
                 except AgentbookError as error:  # the cell still finds the receipt by its text
                     log.info("Could not note the id of a saved cell: %s", error)
+            del _unsaved[cell]
 
 
 def _watch_saved_file() -> None:

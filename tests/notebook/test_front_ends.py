@@ -209,6 +209,21 @@ def test_without_an_id_a_magic_that_cannot_tell_its_run_is_refused(session):
     assert session.paid == ["A: pay", "B: pay", "C: pay"]
 
 
+def test_an_old_follow_up_without_an_id_finishes_its_answer_and_stays_with_a_purged_run(session):
+    gate = f"gate-{session.number}"
+    holding = "ScriptedModel(['hi', ToolCall('hold', {'gate': gate}), 'done'])"
+    sources = [f"{gate=}\nslow = Agent('slow', model={holding}, tools=[hold])", "%%turn slow --wait -o old\nA"]
+    agent, _, follow_up = session.write(*sources, "%followup on")
+    session.restart()
+    session.document.run(agent)
+    session.write("%%turn clerk --wait\nB")
+    session.kernel.open_gate(gate)
+    assert session.document.run(follow_up, "%followup --wait on").answer == "done"
+    session.kernel.execute("book.purge(book.runs(agent='slow')[0].id)")
+    assert "Nothing was sent" in session.document.run(follow_up).text
+    assert session.kernel.value("book.get(book.last_run).inputs()") == "[]"
+
+
 def test_an_unsaved_copy_of_a_follow_up_never_changes_the_originals_conversation(session):
     *_, other = two_orders(session)
     session.save()
