@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 from concurrent import futures
 from concurrent.futures import Future
 
@@ -19,6 +18,7 @@ from agentbook.book.live.call_log import showing_calls
 from agentbook.book.reading.outcome import until_done_or_asking
 from agentbook.book.run import snapshot_of
 from agentbook.book.runtime.loop_thread import awaited, detached, interrupted, process_kind, waiting_for_book
+from agentbook.book.runtime.notebook_origin import visitor
 from agentbook.book.waiting.waiting_cells import waiting_in_cell
 from agentbook.durable.runs.pending import ASKING
 from agentbook.notebook.cell_messages import answer_to, has_moved_on
@@ -98,7 +98,7 @@ async def _wait_in_kernel(card: RunCard, shown: Future[None]) -> object:
         report = await _fault_report(run)
     if _has_crashed(run, report, shown):
         return None
-    if "VOILA_KERNEL_ID" in os.environ:
+    if visitor():
         # The visitor can answer in the card, but only once all cells have ended.
         if await _has_question(run):
             return None

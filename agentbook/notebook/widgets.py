@@ -83,7 +83,7 @@ _NOT_DRAWN = '<div class="ab-talk ab-dim">The graph is drawn once the run waits 
 _NO_SCRIPT = guarded(
     "<p><b>The live card's script did not load when this cell ran, so this is a static copy.</b> Install anywidget "
     "where the Jupyter server runs, or allow the editor to download widgets, and reload the page. Until then, use "
-    "<code>--wait</code>, <code>%followup</code> and <code>%approve</code>.</p>"
+    "<code>%followup</code>, and <code>--wait</code>, which prompts for approvals.</p>"
 )
 
 _drawings: dict[asyncio.Task[None], RunViews] = {}

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
+import sys
 
 import nbformat
 from playwright.sync_api import expect
@@ -86,3 +88,19 @@ def test_the_export_of_a_job_is_readable_in_both_themes(workspace, new_page):
         card = page.locator(".agentbook-saved")
         expect(card.locator(".ab-agent")).to_contain_text(ANSWER)
         assert faint_texts(card) == [], theme
+
+
+def test_a_job_prints_the_command_that_approves_its_call_and_waits_for_it(workspace):
+    workspace.write("job.ipynb", [edited(SETUP, 'replay="unsafe"', 'replay="unsafe", approve=True'), TURN])
+    command = ["papermill", "job.ipynb", "out.ipynb", "--no-progress-bar"]
+    options = {"cwd": workspace.notebooks, "env": workspace.environment}
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, **options) as job:
+        try:
+            notice = next(line for line in job.stderr if "needs your input" in line)
+            approval = re.search(r"agentbook (approve \S+ \S+)", notice)[1].split()
+            assert execute(workspace, [sys.executable, "-m", "agentbook", *approval]).returncode == 0
+            assert job.wait() == 0
+        finally:
+            job.kill()
+    assert ANSWER in saved_output(workspace, "%%turn")
+    assert payments(workspace.notebooks) == [FULL_REFUND]

@@ -6,6 +6,7 @@ import pytest
 from playwright.sync_api import expect
 from support.contrast import faint_texts
 from support.documented_code import blocks
+from support.jupyter_lab import choose
 from support.page_layout import broken_words, out_of_reach
 from support.readme_example import ANSWER, FULL_REFUND, HALF_REFUND, HELD_SETUP, SETUP, TURN, edited, payments
 
@@ -113,3 +114,15 @@ def test_a_named_run_and_its_follow_up_are_each_visitors_own_also_after_an_edit(
     bob.reads(ANSWER)
     assert payments(workspace.notebooks) == [FULL_REFUND, FULL_REFUND, HALF_REFUND]
     assert "Thank you." not in bob.source()
+
+
+def test_a_wait_for_an_approval_lets_the_page_load_and_the_visitor_approve(workspace, new_page):
+    serve(workspace, [edited(SETUP, 'replay="unsafe"', 'replay="unsafe", approve=True'), TURN])
+    ada = Visitor(workspace, new_page())
+    approve = ada.card.get_by_role("button", name="Approve", exact=True)
+    approve.wait_for()
+    assert payments(workspace.notebooks) == []
+    choose(approve)
+    ada.reads(ANSWER)
+    assert ada.page.locator("#rendered_cells").inner_text().strip() == ada.card.inner_text().strip()
+    assert payments(workspace.notebooks) == [FULL_REFUND]

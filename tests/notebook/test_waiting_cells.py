@@ -6,7 +6,6 @@ import re
 
 import pytest
 from support.ipykernels import versions
-from support.kernels import WIDGET
 
 import agentbook
 
@@ -43,9 +42,10 @@ def copies(cell, *, with_updates):
     """Return the HTML of the static copies that a reader of the saved cell sees."""
     outputs = {}
     for output in cell.outputs:
-        is_kept = output.kind == "display_data" or (with_updates and output.kind == "update_display_data")
-        if is_kept and WIDGET not in output.content["data"]:
-            outputs[output.content["transient"]["display_id"]] = output.content["data"]["text/html"]
+        place = output.content.get("transient", {}).get("display_id")
+        # ipykernel 6 attributes the updates of every card to the latest cell.
+        if place and (output.kind == "display_data" or (with_updates and place in outputs)):
+            outputs[place] = output.content["data"]["text/html"]
     # Viewers such as GitHub remove styles, so only a lost update may rely on one.
     styles = "" if with_updates else "".join(outputs.values())
     hidden = re.findall(r"\.(agentbook-place-\d+)\{display:none", styles)
@@ -155,11 +155,11 @@ def test_a_job_says_what_it_waits_for_and_takes_the_answer_from_a_shell(kernel, 
 
 
 def test_under_voila_an_approval_ends_the_wait_so_that_the_page_loads(kernel, run):
-    kernel.execute("os.environ['VOILA_KERNEL_ID'] = 'visitor'")
+    kernel.execute("os.environ['VOILA_BASE_URL'] = '/'")
     cell = kernel.begin(ASKS["magic"].replace("RUN", run), allow_stdin=False)
     kernel.until(lambda: cell.has_ended or cell.text)
     assert not cell.text
-    kernel.execute("del os.environ['VOILA_KERNEL_ID']")
+    kernel.execute("del os.environ['VOILA_BASE_URL']")
     assert not cell.errors
     assert_saved_once(cell, "needs your answer")
 
