@@ -2,8 +2,9 @@
 
 import { Card } from "./card.js";
 import { counting, make } from "./dom.js";
-import { keep, rendering } from "./shell.js";
+import { keep, keepPart, keptFor, rendering } from "./shell.js";
 
+const BAR = "laboratory";
 const LABORATORY_BUTTONS = {
   crash: ["Run and crash", "ab-primary"],
   run: ["Run"],
@@ -180,8 +181,16 @@ class Laboratory extends Card {
   constructor(model, el) {
     super(model, el);
     this.root.classList.add("ab-crashlab");
-    this.addBar("laboratory", LaboratoryBar);
+    this.addBar(BAR, LaboratoryBar);
+    // The bar's own request waits behind a running cell.
+    keptFor(model, BAR).forEach((message) => this.toPart(message));
   }
 }
 
-export default { initialize: ({ model }) => keep(model), render: rendering(Laboratory) };
+/** @param {{ model: ab.Model }} widget */
+function keepCardAndBar({ model }) {
+  const buffers = [keep(model), keepPart(model, BAR)];
+  return () => buffers.forEach((forget) => forget());
+}
+
+export default { initialize: keepCardAndBar, render: rendering(Laboratory) };

@@ -10,16 +10,30 @@ const KEPT = 2000; // the maximum number of messages buffered for views that ope
 /** @type {("keydown" | "keyup" | "keypress")[]} */
 const KEY_EVENTS = ["keydown", "keyup", "keypress"];
 
-const kept = new Map(); // model key -> the updates since its newest snapshot
+const kept = new Map(); // model key and part -> the updates since its newest snapshot
 
 // Buffer a model's updates from its creation, which precedes all its views. Tell the kernel that this script has loaded,
 // and again whenever a waiting cell asks whether a click would arrive.
 /** @param {ab.Model} model */
 export function keep(model) {
-  const key = model.get("key");
+  const forget = keepPart(model);
+  const greet = () => model.send({ type: "here" });
+  const reply = ({ type }) => type === "ping" && greet();
+  model.on("msg:custom", reply);
+  greet();
+  return () => {
+    model.off("msg:custom", reply);
+    forget();
+  };
+}
+
+// Buffer the updates of one part of a model, or else those of the model itself.
+/** @param {ab.Model} model @param {string} [part] */
+export function keepPart(model, part) {
+  const key = `${model.get("key")} ${part}`;
   const messages = [];
   const hear = (message) => {
-    if (message.id !== undefined || message.part || message.type === "alive") return;
+    if (message.id !== undefined || message.part !== part || message.type === "alive") return;
     if (message.type === "snapshot") messages.length = 0;
     messages.push(message);
     if (messages.length > KEPT) forget();
@@ -29,19 +43,12 @@ export function keep(model) {
     kept.delete(key);
   };
   kept.set(key, messages);
-  const greet = () => model.send({ type: "here" });
-  const reply = ({ type }) => type === "ping" && greet();
   model.on("msg:custom", hear);
-  model.on("msg:custom", reply);
-  greet();
-  return () => {
-    model.off("msg:custom", reply);
-    forget();
-  };
+  return forget;
 }
 
-/** @type {<M extends ab.Message>(model: ab.Model<M>) => M[]} */
-export const keptFor = (model) => kept.get(model.get("key")) ?? [];
+/** @type {<M extends ab.Message>(model: ab.Model<M>, part?: string) => M[]} */
+export const keptFor = (model, part) => kept.get(`${model.get("key")} ${part}`) ?? [];
 
 // Keep keystrokes from the notebook, whose shortcuts delete, run and insert cells.
 /** @param {KeyboardEvent} event */

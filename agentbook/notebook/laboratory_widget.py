@@ -64,6 +64,11 @@ class ExperimentWidget(CardWidget):
     def __repr__(self) -> str:
         return "<crash laboratory>"
 
+    async def start_with(self, experiment: Experiment) -> None:
+        """Show the only experiment of this widget. The bar is sent unasked: a request waits behind later cells."""
+        self.send({"type": "snapshot", "part": _PART})
+        await self.follow(experiment)
+
     async def follow(self, experiment: Experiment) -> None:
         """Show an experiment from now on. Call this on the service loop."""
         await self._switch_to(RunCard(experiment.run))
@@ -114,7 +119,7 @@ class ExperimentWidget(CardWidget):
 
     async def _act(self, message: dict[str, object]) -> None:
         if message.get("type") == "snapshot":
-            self.send({"type": "snapshot", "part": _PART, **self._choices()})
+            self.send({"type": "snapshot", "part": _PART, "id": message.get("id"), **self._choices()})
         elif self.experiment is not None and self._bar.actions:
             await asyncio.to_thread(self.experiment.act, str(message.get("type")))
             await self._refresh()
@@ -290,6 +295,6 @@ def show_experiment(book: Book, plan: Plan, run_id: str, *, again: bool) -> Run:
         experiment.play()
     widget = ExperimentWidget(book)
     _of_cells[run_id] = widget
-    book.core.service.call(widget.follow, experiment)
+    book.core.service.call(widget.start_with, experiment)
     widget.show()
     return run

@@ -129,6 +129,11 @@ def test_empty_book_is_replaced_by_the_next_and_never_reused_as_the_persistent_o
     assert kernel.value("kept = %agentbook up\nkept is book") == "True"
 
 
+def test_crash_run_sends_its_buttons_unasked_because_a_request_waits_behind_later_cells(kernel):
+    cell = kernel.execute('%crash run holder "unasked" --pause after_result:pay', cellId="unasked")
+    assert [message["type"] for message in kernel.told(cell.laboratory)][:2] == ["snapshot", "state"]
+
+
 def test_crash_run_repeats_its_effects_only_with_again(kernel, ledger):
     line = '%crash run holder "paused" --pause after_result:pay -o paused'
     before = ledger.count("pay")
