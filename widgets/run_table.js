@@ -152,7 +152,7 @@ class RunRow {
 
   async showCard(id, notice) {
     try {
-      const card = await this.table.channel.model.viewOf(id);
+      const card = await this.table.channel.model.viewOf(id, notice);
       if (!this.root.contains(notice)) return card.remove(); // the row was shut in the meantime
       this.card = card;
       notice.replaceWith(card.el);

@@ -98,17 +98,18 @@ class Shell {
       on: (_, listener) => this.listeners.add(listener),
       off: (_, listener) => this.listeners.delete(listener),
       send: (message) => this.send(message),
-      viewOf: (id) => this.viewOf(id),
+      viewOf: (id, place) => this.viewOf(id, place),
     };
   }
 
   // Make a view of another widget. Jupyter's front ends have a manager for that, and marimo has anywidget's host.
-  /** @param {string} id */
-  async viewOf(id) {
+  /** @param {string} id @param {HTMLElement} place */
+  async viewOf(id, place) {
     const manager = this.model.widget_manager;
     if (manager?.create_view) return manager.create_view(await manager.get_model(id));
     const widget = await this.host.getWidget(`anywidget:${id}`);
     const el = make("div");
+    place.after(el); // marimo adds the widget's styles to the shadow root in which it is rendered
     const shown = new window.AbortController();
     await widget.render({ el, signal: shown.signal });
     return { el, remove: () => shown.abort() };

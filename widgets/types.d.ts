@@ -21,7 +21,7 @@ declare namespace ab {
     off(event: string, listener: (message: Incoming) => void): unknown;
     send(message: Request): void;
     widget_manager?: WidgetManager;
-    viewOf?(id: string): Promise<{ el: HTMLElement; remove(): void }>;
+    viewOf?(id: string, place: HTMLElement): Promise<{ el: HTMLElement; remove(): void }>;
   }
 
   interface WidgetHost {

@@ -202,6 +202,10 @@ class Kernel:
         data = {"method": "custom", "content": {**content, "part": part} if part else content}
         self._session.send(self._shell, "comm_msg", {"comm_id": comm, "data": data})
 
+    def close_comm(self, comm: str) -> None:
+        """Close a widget from the front end."""
+        self._session.send(self._shell, "comm_close", {"comm_id": comm, "data": {}})
+
     def told(self, comm: str) -> list[dict]:
         """What the views of a widget were sent so far."""
         mine = [each.content for each in list(self.heard) if each.kind == "comm_msg"]

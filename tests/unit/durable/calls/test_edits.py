@@ -3,6 +3,7 @@
 import ast
 import itertools
 import linecache
+import re
 import subprocess
 import sys
 from types import ModuleType
@@ -386,3 +387,44 @@ def test_a_large_value_is_sampled_and_a_cyclic_one_ends(run_all):
     assert len(str(before.parts["variable value"])) < 100_000
     notebook.value[50_000:] = [[0]] * 50_000
     assert code_and_data(notebook.read).edits(before.stored) == ["variable value"]
+
+
+PRIVATE_NAMES = """
+from dataclasses import dataclass
+from agentbook import Agent, ScriptedModel, tool
+
+_log, _RATE = [], 2
+
+@dataclass
+class _Bill:
+    cents: int
+
+def _total(bill):
+    return bill.cents * _RATE
+
+@tool(replay="unsafe")
+def _pay(cents: int) -> int:
+    _log.append(cents)
+    return _total(_Bill(cents))
+
+agent = Agent("billing", model=ScriptedModel(["Done."]), tools=[_pay])
+"""
+
+
+def test_the_cell_id_in_a_private_name_of_marimo_is_no_edit(monkeypatch):
+    monkeypatch.setitem(sys.modules, "marimo", ModuleType("marimo"))
+
+    def agent_in(cell, source):
+        """Execute a cell as marimo does: the code has the cell's id in each private name, and the source has not."""
+        file = f"<cell {next(_cells)}>"
+        monkeypatch.setitem(linecache.cache, file, (len(source), None, source.splitlines(keepends=True), file))
+        module = ModuleType("__main__")
+        monkeypatch.setitem(sys.modules, "__main__", module)
+        exec(compile(re.sub(r"\b_", f"_cell_{cell}_", source), file, "exec"), vars(module))
+        return module.agent
+
+    before = code_and_data(agent_in("Hbol", PRIVATE_NAMES)).stored
+    moved = agent_in("MJUe", PRIVATE_NAMES + "_log.append(5)")
+    assert code_and_data(moved).edits(before) == []
+    edited = agent_in("vblA", PRIVATE_NAMES.replace("[], 2", "[], 3"))
+    assert code_and_data(edited).edits(before) == ["variable _RATE"]
