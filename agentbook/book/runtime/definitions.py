@@ -29,7 +29,7 @@ from agentbook.base.ids import root_of
 from agentbook.base.notices import notify
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.book.runtime.loop_thread import process_kind, refuse_on_our_loops
-from agentbook.book.runtime.marimo_cells import marimo_mode
+from agentbook.book.runtime.marimo_cells import app_visitor
 from agentbook.book.runtime.notebook_origin import here, name_now, whose
 from agentbook.book.runtime.services import Runtime
 from agentbook.durable.calls.provenance import ChangeWarnings, provenance_of
@@ -427,7 +427,7 @@ class Definitions:
         if what not in self.started:
             names = (name for name, value in variables_named(what.name).items() if value is what)
             # In an app of marimo, ``__main__`` is the newest visitor's, whose agent must not replace this one.
-            self.started[what] = None if marimo_mode() == "run" else next(names, None)
+            self.started[what] = None if app_visitor() else next(names, None)
         known = self._runtime.worker.known
         variable = self.started[what]
         origin = self.origin()

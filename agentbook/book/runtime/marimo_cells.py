@@ -1,5 +1,5 @@
 # pyright: basic
-"""The marimo cell that the calling thread executes (internals/notebook.md, marimo). marimo is never imported here.
+"""The marimo cell that the calling thread executes (internals/notebook.md, marimo).
 
 marimo keeps its context per thread, because ``marimo run`` serves each visitor in a thread of one process.
 """
@@ -10,6 +10,7 @@ import queue
 import re
 import sys
 import threading
+import uuid
 from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -25,13 +26,19 @@ from agentbook.base.notices import one_message, redacted
 T = TypeVar("T")
 
 _POLL_SECONDS = 0.2
-_LONGEST_NAME = 24  # so that a try's suffix and a visitor's fit in a run id
+_LONGEST_NAME = 48  # so that a try's suffix fits in a run id
 
 
 class _Session(threading.local):
-    """By default name, the thread whose ``should_exit`` says that the cell which uses the name has been replaced."""
+    """The session that a thread of marimo serves.
+
+    Attributes:
+        names: For each `default_cell` in use, a thread that never starts. marimo sets its ``should_exit`` when the
+            cell that created it is rerun or deleted.
+    """
 
     def __init__(self) -> None:
+        self.token = uuid.uuid4().hex
         self.names: dict[str, Any] = {}
 
 
@@ -48,6 +55,11 @@ def marimo_mode() -> str | None:
 def in_marimo_page() -> bool:
     """Return True if the calling thread's output goes to a page of marimo."""
     return marimo_mode() in ("edit", "run")
+
+
+def app_visitor() -> str:
+    """Return a token for the visitor of ``marimo run`` whom the calling thread serves, or "" if there is none."""
+    return _session.token if marimo_mode() == "run" else ""
 
 
 def append_output(value: object) -> None:

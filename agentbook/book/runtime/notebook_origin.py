@@ -19,6 +19,7 @@ from agentbook.base import system
 from agentbook.base.ids import text_token
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.book.runtime.loop_thread import process_kind
+from agentbook.book.runtime.marimo_cells import app_visitor
 from agentbook.book.runtime.saved_cells import cells_of, editor
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.runs.snapshots import Origin, RunSnapshot
@@ -64,7 +65,8 @@ def cell_named_in(request: dict[str, Any]) -> str | None:
 
 def visitor() -> str:
     """Return a token for the visitor of an application, or "" outside one. Voilà starts a kernel for each visitor."""
-    return _THIS_KERNEL if "VOILA_BASE_URL" in os.environ and process_kind() == "kernel" else ""
+    is_voila = "VOILA_BASE_URL" in os.environ and process_kind() == "kernel"
+    return _THIS_KERNEL if is_voila else app_visitor()
 
 
 def own_name(name: str) -> str:
