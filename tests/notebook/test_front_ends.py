@@ -45,6 +45,7 @@ class Session:
         self.document = Document(kernel, f"shop{self.number}.ipynb")
         self._restart = restart
         self._before = len(self._payments())
+        self._runs_before = self._runs()
 
     def restart(self):
         self._restart()
@@ -78,6 +79,14 @@ class Session:
     @property
     def paid(self):
         return self._payments()[self._before :]
+
+    @property
+    def started(self):
+        """The number of runs and tries that the notebook has started."""
+        return self._runs() - self._runs_before
+
+    def _runs(self):
+        return int(self.kernel.value("len(book.runs(limit=None))"))
 
     def _payments(self):
         return [entry.key for entry in Ledger(self.kernel.folder / "ledger").entries() if entry.name == "pay"]
@@ -113,7 +122,7 @@ def test_in_vs_code_a_cell_is_the_same_after_a_restart_whenever_it_is_saved(sess
         session.restart()
         if saved == "afterwards":
             document.save()
-    assert session.paid == ["A: pay", "B: pay"]
+    assert (session.started, session.paid) == (2, ["A: pay", "B: pay"])
 
 
 @pytest.mark.rule("recorded-work-is-not-repeated")
@@ -134,13 +143,13 @@ def test_in_vs_code_an_edit_in_the_next_session_asks(session, options, saves_the
 
 @pytest.mark.parametrize("saves_the_edit", [True, False])
 def test_in_vs_code_an_edited_follow_up_starts_a_try(session, saves_the_edit):
-    turn, follow_up = session.write("%%turn clerk --wait\nA", "%followup --wait pay 30")
+    turn, _, follow_up = session.write("%%turn clerk --wait\nA", "x = 1", "%followup --wait pay 30")
     session.save()
     session.reopen()
     follow_up.source = "%followup pay 40"
     if saves_the_edit:
         session.document.save()
-    session.document.run(turn)
+    session.document.run(turn)  # without the cell between them, so that this is no Run All
     assert session.asks(follow_up, follow_up.source)
     assert session.paid == ["A: pay 30"]
 
@@ -171,7 +180,7 @@ def test_jupyterlab_recognizes_the_cells_that_vs_code_has_saved(session):
     kernel = session.kernel
     kernel.execute(f"del __vsc_ipynb_file__; os.environ['JPY_SESSION_NAME'] = {str(session.document.path)!r}")
     assert [kernel.execute(cell.source, cellId=cell.id).answer for cell in cells] == ["A", "A | pay", "B"]
-    assert session.paid == ["A: pay"]
+    assert (session.started, session.paid) == (2, ["A: pay"])
 
 
 @pytest.mark.rule("recorded-work-is-not-repeated")
