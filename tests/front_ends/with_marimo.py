@@ -51,6 +51,18 @@ async def _scripted(request):
 billing = Agent("billing", model=_scripted, tools=[_refund])
 """
 
+NOTE_CLOSED_BOOK = """
+import threading
+
+def _note(book):
+    import pathlib, time
+    while repr(book) != "<Book closed>":
+        time.sleep(0.1)
+    pathlib.Path("closed").touch()
+
+threading.Thread(target=_note, args=[book], daemon=True).start()
+"""
+
 
 def write(workspace, *cells):
     """Write `app.py`. marimo finds out by itself which names each cell reads and defines."""
@@ -62,13 +74,13 @@ def write(workspace, *cells):
     (workspace.notebooks / "app.py").write_text(text, encoding="utf-8")
 
 
-def serve(workspace, command="edit", theme="light"):
+def serve(workspace, command="edit", *more, theme="light"):
     settings = f'[display]\ntheme = "{theme}"\n[runtime]\nauto_instantiate = true\n[save]\nautosave = "off"\n'
     (workspace.notebooks / ".marimo.toml").write_text(settings, encoding="utf-8")
     workspace.environment["MARIMO_SERVER_SKIP_UPDATE_CHECK"] = "1"
     workspace.environment["XDG_STATE_HOME"] = str(workspace.folder / "state")
     options = ["--headless", "--host", "127.0.0.1", "--port", str(workspace.port), "--token-password", workspace.token]
-    workspace.serve(["marimo", command, "app.py", *options], workspace.notebooks)
+    workspace.serve(["marimo", command, "app.py", *options, *more], workspace.notebooks)
 
 
 def visit(workspace, new_page):
@@ -155,6 +167,7 @@ def test_a_rerun_pays_nothing_and_an_edit_asks(workspace, new_page):
     for cell in ("book.start", "handle refunds", "agentbook.open"):
         rerun(page, cell)
         expect_answer(card, "app-billing")
+    page.reload()
     say(card, "When?")
     expect(card.get_by_text(ANSWER)).to_have_count(2)
 
@@ -285,8 +298,8 @@ count"""
 
 
 def test_each_visitor_of_an_app_has_a_conversation(workspace, new_page):
-    write(workspace, OPEN, AGENT, START)
-    serve(workspace, "run")
+    write(workspace, OPEN, AGENT, START, NOTE_CLOSED_BOOK)
+    serve(workspace, "run", "--session-ttl", "1")
     first = visit(workspace, new_page).locator(CARD)
     expect(first.get_by_text(ANSWER)).to_be_visible()
     say(first, "My secret")
@@ -298,6 +311,11 @@ def test_each_visitor_of_an_app_has_a_conversation(workspace, new_page):
     expect(first.get_by_text(ANSWER)).to_have_count(3)
     expect(second.get_by_text(ANSWER)).to_have_count(1)
     assert payments(workspace.notebooks) == [FULL_REFUND, FULL_REFUND]
+
+    first.page.close()
+    wait_until((workspace.notebooks / "closed").exists)
+    say(second, "Still there?")
+    expect(second.get_by_text(ANSWER)).to_have_count(2)
 
 
 def test_an_export_shows_the_answer_and_pays_nothing_again(workspace, new_page):
@@ -317,5 +335,5 @@ def test_an_export_shows_the_answer_and_pays_nothing_again(workspace, new_page):
     page = new_page()
     page.route(re.compile("^https:"), from_package)
     page.goto((workspace.notebooks / "app.html").as_uri())
-    expect(page.locator(".agentbook-run").get_by_text(ANSWER).first).to_be_visible()
+    expect(page.locator(".agentbook-run").get_by_text(ANSWER).filter(visible=True)).to_have_count(1)
     expect(page.locator(CARD)).to_have_count(0)

@@ -11,7 +11,7 @@ import re
 import sys
 import threading
 import uuid
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -60,6 +60,22 @@ def in_marimo_page() -> bool:
 def app_visitor() -> str:
     """Return a token for the visitor of ``marimo run`` whom the calling thread serves, or "" if there is none."""
     return _session.token if marimo_mode() == "run" else ""
+
+
+def call_after_visit(function: Callable[[], object], caller: Mapping[str, object]) -> None:
+    """Call `function` when the visitor's session ends, if `caller` is the globals of an app's cells.
+
+    All visitors share the objects of an imported module, although one of them has imported it.
+    """
+    if not app_visitor() or caller is not _context().globals:
+        return
+    session = threading.current_thread()
+
+    def wait() -> None:
+        session.join()
+        function()
+
+    threading.Thread(target=wait, name="agentbook-visit", daemon=True).start()
 
 
 def append_output(value: object) -> None:
