@@ -125,9 +125,12 @@ def _table_data(library: str, value: Any) -> Fields:
 
 
 def _pyarrow_table(value: Any) -> Any:
+    pa = sys.modules["pyarrow"]
+    if isinstance(value, pa.Table):
+        return value  # `pa.table` would pass it through the C interface, which damages empty slices
     if not hasattr(value, "schema"):  # a single column
         value = {"value": value}
-    return sys.modules["pyarrow"].table(value)
+    return pa.table(value)
 
 
 def _pyarrow_columns(table: Any) -> Iterator[Any]:

@@ -143,7 +143,7 @@ def one_chunk(column: Any) -> Any:
     try:
         joined = pa.concat_arrays(chunks)
         joined.validate()
-    except (pa.ArrowIndexError, pa.ArrowInvalid):  # pyarrow mishandles a list whose items are an empty slice
+    except (pa.ArrowIndexError, pa.ArrowInvalid):  # the C interface damages a list whose items are an empty slice
         return pa.concat_arrays([tidy_arrow(chunk) for chunk in chunks])
     return joined
 

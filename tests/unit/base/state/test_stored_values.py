@@ -114,6 +114,11 @@ VIEWS = pa.array(["a", "hidden", "c"], pa.string_view())
 NUMBERS_WITH_NULL = pa.array([1, None, 3])
 
 
+def imported(column):
+    """Pass a column through Arrow's C interface, as from another library."""
+    return pa.table(pa.table({"a": column}))["a"]
+
+
 def maps_of(items):
     return pa.MapArray.from_arrays([0, 1, 2, 3], ["a", "b", "c"], items)
 
@@ -125,9 +130,10 @@ def maps_of(items):
         pa.FixedSizeListArray.from_arrays(VIEWS, 1, mask=HIDING),
         pa.StructArray.from_arrays([VIEWS], ["t"], mask=HIDING),
         maps_of(pa.StructArray.from_arrays([VIEWS], ["t"], mask=HIDING))[1:],
-        pa.chunked_array([pa.ListArray.from_arrays([0, 0], NUMBERS_WITH_NULL[3:]), [[1, None]]]),
+        pa.MapArray.from_arrays([0, 0], pa.array([], pa.string()), VIEWS[3:]),
+        imported(pa.chunked_array([pa.ListArray.from_arrays([0, 0], NUMBERS_WITH_NULL[3:]), [[1, None]]])),
     ],
-    ids=["list", "fixed-list", "struct", "map", "empty-slice"],
+    ids=["list", "fixed-list", "struct", "map", "empty-map", "empty-slice"],
 )
 def test_a_nested_arrow_column_has_the_digest_of_a_new_one(array):
     pytest.importorskip("pyarrow", "27", reason="old versions cannot measure string views")
