@@ -34,7 +34,7 @@ nb_execution_mode = "off"  # the notebooks are committed with their outputs
 nb_merge_streams = True
 suppress_warnings = [
     "misc.highlighting_failure",  # the body of a %%turn cell is prose
-    "mystnb.unknown_mime_type",  # JupyterLab draws a Mermaid output, and the site shows its plain text
+    "mystnb.unknown_mime_type",  # JupyterLab draws a Mermaid output, and the site shows its picture
 ]
 
 default_role = "py:obj"

@@ -209,7 +209,7 @@ def test_graph_shows_the_requested_format_and_mermaid_has_a_picture_as_its_fallb
     assert value_of(cell)
     assert cell.result["text/vnd.mermaid"].startswith("flowchart TB")
     svg = done.execute("%graph done --format svg").result
-    assert cell.result["image/svg+xml"] == svg["image/svg+xml"]
+    assert cell.result.get("image/svg+xml") == svg["image/svg+xml"]
     assert "text/html" not in cell.result  # JupyterLab would show it instead of Mermaid's drawing
     assert "</svg>" in svg["image/svg+xml"]
     assert "text/vnd.mermaid" not in svg
