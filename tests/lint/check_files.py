@@ -89,8 +89,9 @@ def modules_with(pattern: re.Pattern[str]) -> set[str]:
 
 
 def test_one_file_holds_what_differs_between_systems() -> None:
-    # The fork server runs only where `system.FORKS`.
-    assert modules_with(NOT_EVERYWHERE) == {"agentbook/base/system.py", "agentbook/crashlab/fork_server.py"}
+    # The fork server runs only where `system.FORKS`, and only `system.shielded` starts the stand-in.
+    programs = {"agentbook/crashlab/fork_server.py", "agentbook/base/stand_in.py"}
+    assert modules_with(NOT_EVERYWHERE) == {"agentbook/base/system.py", *programs}
 
 
 def test_no_text_file_has_the_encoding_of_its_machine() -> None:

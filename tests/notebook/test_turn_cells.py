@@ -53,7 +53,12 @@ def second(kernel, setup_cell):
     other.stop()
 
 
-@pytest.mark.parametrize("sent", [lambda cell: {"cellId": cell}, lambda cell: {"colab": {"cell_id": cell * 2}}])
+@pytest.mark.rule("recorded-work-is-not-repeated")
+@pytest.mark.parametrize(
+    "sent",
+    [lambda cell: {"cellId": cell}, lambda cell: {"colab": {"cell_id": cell * 2}}],
+    ids=["JupyterLab", "Colab"],
+)
 def test_the_runs_of_a_cell_are_one_line_of_tries(kernel, sent):
     first = turn(kernel, "one", **sent("line"))
     assert turn(kernel, "one", **sent("line")) == first != turn(kernel, "one", **sent("beside"))
