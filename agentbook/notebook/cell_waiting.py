@@ -7,11 +7,11 @@ import math
 from concurrent import futures
 from concurrent.futures import Future
 
-from IPython.core.error import UsageError
+from IPython.core.error import UsageError as MagicError
 from rich.console import Console
 
 from agentbook.agents.worker.tries import EARLIER_TRY
-from agentbook.base.errors import AgentbookError
+from agentbook.base.errors import AgentbookError, UsageError
 from agentbook.base.notices import echo
 from agentbook.book import Run
 from agentbook.book.live.call_log import showing_calls
@@ -86,7 +86,9 @@ async def shown_until_it_ends(card: RunCard, *, waits: bool = True) -> object:
                 return await _wait_in_kernel(card, shown)
             return _wait_in_terminal(card, shown)
     except AgentbookError as error:
-        raise UsageError(str(error)) from None
+        if is_unattended():
+            raise  # IPython only prints its own error, so papermill would fail without a message
+        raise MagicError(str(error)) from None
     except (asyncio.CancelledError, KeyboardInterrupt):
         # Only the stop button cancels a cell, and it may have been pressed before `await run` started.
         raise interrupted(detached(run.id)) from None

@@ -151,8 +151,9 @@ def test_after_a_purge_a_cell_starts_a_try_whose_effects_ask(kernel, ledger, nam
     ran(kernel, f"%%turn holder --wait -o first {name}\npurged", **cell)
     ran(kernel, "book.purge(first.id)")
     assert "purged" in ran(kernel, f"%%turn holder --keep {name}\npurged", **cell).card
-    refusal = kernel.execute(f"%%turn holder --wait -o run {name}\npurged", allow_stdin=False, **cell).text
-    assert 'May pay(what="purged") run? (An earlier try was purged' in refusal
+    job = kernel.execute(f"%%turn holder --wait -o run {name}\npurged", allow_stdin=False, **cell)
+    # papermill reports an error output, but not what a cell has printed.
+    assert 'May pay(what="purged") run? (An earlier try was purged' in "".join(job.errors)
     assert kernel.value("run.id.removeprefix(first.id)") == "'--try2'"
     assert ledger.count("pay") - before == 1
 
