@@ -48,6 +48,7 @@ from agentbook.book.reading.export import LoadedRun
 from agentbook.book.runtime.definitions import variables_named
 from agentbook.book.runtime.loop_thread import process_kind
 from agentbook.book.runtime.marimo_cells import CellThread, append_output, in_marimo_page
+from agentbook.book.runtime.notebook_origin import visitor
 from agentbook.book.starting import Starter
 from agentbook.book.tries import CurrentCode, newest_try
 from agentbook.book.waiting import front_end
@@ -332,6 +333,7 @@ class CardWidget(LiveWidget):
             handle, name, ["chat", "comparison", "graph", "timeline"], ["timeline.css", "chat.css", "card.css"]
         )
         self._displayed = False
+        self._has_visitor = bool(visitor())
         self._first_save: Future[None] | None = None
         self._held_back: object = None  # the request id of the message that got a warning
         self._drawing = asyncio.Lock()
@@ -505,7 +507,7 @@ class CardWidget(LiveWidget):
             if "run" in reply:
                 self._forks[run.id] = str(reply["run"])
                 await self._show_run(self._forks[run.id])
-        elif not await act(run, message):
+        elif not await act(run, message, only=run.id if self._has_visitor else None):
             await self._presenter.answer(message)
             return
         if kind == "dismiss":

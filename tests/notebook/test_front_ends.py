@@ -8,6 +8,7 @@ import pytest
 from agents.ledger import Ledger
 from support.kernels import Kernel
 from support.vs_code import Document, uri_of
+from support.widget_requests import ask
 
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded
@@ -293,3 +294,28 @@ def test_each_visitor_of_voila_has_conversations_of_their_own(visitors):
             assert [kernel.execute(source, allow_stdin=False).text for source in page] == ["", ""]
             assert kernel.value("run.wait()") == f"'hi | {who}'"
     assert visitors[0].value("len(book.runs())") == "8"
+
+
+UNKNOWN_PAYMENT = """
+import agentbook
+
+@agentbook.workflow()
+async def paying(run, order):
+    def pay(order):
+        raise TimeoutError("The bank did not respond.")
+
+    return await run.step("card", pay, order, once="pay:{order}")
+
+run = book.start(paying, 7)
+run.wait()
+"""
+
+
+def test_a_visitor_cannot_resolve_an_effect_key_that_another_visitor_shares(visitors):
+    for kernel in visitors:
+        assert "RunHalted" in kernel.execute(UNKNOWN_PAYMENT, allow_stdin=False).errors[0]
+    second = visitors[1]
+    card = second.execute("run", allow_stdin=False).chat
+    reply = ask(second, card, type="resolve", subject="card", outcome="did_not_happen")
+    assert "another run shares this call's effect key" in str(reply)
+    assert second.value("book.effects('pay:7')[0].state") == "'unknown'"

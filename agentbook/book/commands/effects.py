@@ -316,7 +316,7 @@ async def _refuse_shared_key(connection: Connection, state: KeyState, only: str)
         runs.update(call.run for call in (item, *item.unknown) if call.key.startswith(f"{state.token}."))
     if runs != {only}:
         raise OperationRejected(
-            f"Your token is only for run {only}, and another run shares this call's effect key. A resolution would "
+            f"You may decide only for run {only}, and another run shares this call's effect key. A resolution would "
             "apply to both. Ask the book's owner to resolve it.",
             "shared_key",
         )

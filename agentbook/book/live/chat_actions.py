@@ -26,7 +26,7 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
 
     Args:
         by: the name of a remote user; None for the book's owner.
-        only: the run to which that user's token is restricted.
+        only: the run to which that user's token, or a visitor of an application, is restricted.
 
     Raises:
         AgentbookError: the command was rejected.
