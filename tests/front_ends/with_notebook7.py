@@ -82,6 +82,12 @@ def test_a_waiting_cell_is_steered_and_neither_a_restart_nor_an_edit_pays_again(
     press(card, "Deny")
     notebook.await_all()
     expect(card).to_contain_text(ANSWER)
+
+    notebook.edit("%%turn", "Please refund", "Kindly refund")
+    notebook.run_cell("%%turn")
+    expect(card.locator(".ab-news")).to_contain_text("the message changed")
+    notebook.await_all()
+    expect(card.locator(".ab-effect")).to_contain_text("In try 1: refund(order=42, dollars=30)")
     assert payments(workspace.notebooks) == [HALF_REFUND]
 
 

@@ -58,7 +58,8 @@ def test_each_order_has_its_own_run_and_an_edit_pays_none_again(workspace):
         assert ANSWER in saved_output(workspace, "%followup", output)
     assert payments(workspace.notebooks) == ["order 41: $60", "order 42: $60"]
 
-    workspace.write("job.ipynb", [edited(SETUP_FOR_ORDER, ANSWER, "The money is on its way."), NAMED_TURN])
+    setup = edited(SETUP_FOR_ORDER, ANSWER, "The money is on its way.")
+    workspace.write("job.ipynb", [setup, edited(NAMED_TURN, "Please", "Kindly")])
     job = papermill(workspace, order=42)
     assert job.returncode == 0, job.stderr
     assert "The money is on its way." in saved_output(workspace, "%%turn")

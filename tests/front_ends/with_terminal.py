@@ -53,7 +53,7 @@ def ipython(workspace):
         process.expect(pexpect.EOF)
 
 
-def test_the_answer_is_printed_and_neither_another_session_nor_an_edit_pays_again(workspace):
+def test_the_answer_is_printed_and_only_another_text_pays_again(workspace):
     with ipython(workspace) as terminal:
         terminal.execute(SETUP)
         assert ANSWER in terminal.execute(TURN)
@@ -65,7 +65,11 @@ def test_the_answer_is_printed_and_neither_another_session_nor_an_edit_pays_agai
         assert ANSWER in terminal.execute(TURN)
         terminal.execute(edited(SETUP, ANSWER, "The money is on its way."))
         assert "The money is on its way." in terminal.execute(TURN)
-    assert payments(workspace.notebooks) == [FULL_REFUND]
+        assert payments(workspace.notebooks) == [FULL_REFUND]
+
+        # A terminal has no cell ids, so another text is other work.
+        terminal.execute(edited(TURN, "Please", "Kindly"))
+    assert payments(workspace.notebooks) == [FULL_REFUND] * 2
 
 
 def test_a_run_is_steered_from_the_next_prompt(workspace):

@@ -35,8 +35,14 @@ class Visitor:
         box.press("Enter")
         expect(box).to_have_value("")
 
+    def press(self, name):
+        choose(self.card.get_by_role("button", name=name, exact=True))
+
     def reads(self, answer):
         expect(self.card.locator(".ab-entries .ab-agent").last).to_contain_text(answer)
+
+    def sees_only_the_card(self):
+        return self.page.locator("#rendered_cells").inner_text().strip() == self.card.inner_text().strip()
 
     def source(self):
         """Return all that the page contains, including its hidden copies of the cards."""
@@ -85,7 +91,7 @@ def test_a_steer_reaches_only_its_visitors_run_which_is_readable_in_both_themes(
 
     for visitor in (ada, bob):
         visitor.reads(ANSWER)
-        assert visitor.page.locator("#rendered_cells").inner_text().strip() == visitor.card.inner_text().strip()
+        assert visitor.sees_only_the_card()
         assert faint_texts(visitor.card) + broken_words(visitor.card) + out_of_reach(visitor.card) == []
     assert sorted(payments(workspace.notebooks)) == [HALF_REFUND, FULL_REFUND]
 
@@ -116,13 +122,19 @@ def test_a_named_run_and_its_follow_up_are_each_visitors_own_also_after_an_edit(
     assert "Thank you." not in bob.source()
 
 
-def test_a_wait_for_an_approval_lets_the_page_load_and_the_visitor_approve(workspace, new_page):
+def test_a_visitor_approves_the_call_of_a_waiting_cell_and_forks_the_run(workspace, new_page):
     serve(workspace, [edited(SETUP, 'replay="unsafe"', 'replay="unsafe", approve=True'), TURN])
     ada = Visitor(workspace, new_page())
-    approve = ada.card.get_by_role("button", name="Approve", exact=True)
-    approve.wait_for()
+    expect(ada.card).to_contain_text("May refund run?")
     assert payments(workspace.notebooks) == []
-    choose(approve)
+    ada.press("Approve")
     ada.reads(ANSWER)
-    assert ada.page.locator("#rendered_cells").inner_text().strip() == ada.card.inner_text().strip()
+    assert ada.sees_only_the_card()
+
+    ada.card.locator(".ab-model summary").last.click()
+    ada.card.locator(".ab-panel").get_by_role("button", name="Edit and fork").click()
+    ada.card.get_by_role("textbox", name="Instructions").fill("Be brief.")
+    ada.press("Fork")
+    expect(ada.card).to_contain_text("This is an experiment.")
+    ada.reads(ANSWER)
     assert payments(workspace.notebooks) == [FULL_REFUND]
