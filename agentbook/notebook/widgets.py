@@ -163,7 +163,8 @@ class LiveWidget(anywidget.AnyWidget):
         front_end.widgets[key] = self
         self._snapshots: set[Future[None]] = set()
         self._followers: set[RunViews | LiveRuns] = set()
-        self.comm.on_close(lambda _: self.close())
+        comm: Any = self.comm
+        comm.on_close(lambda _: self.close())
         # marimo closes the comm of a replaced cell without calling that function.
         self._marimo = CellThread(on_end=self.close) if in_marimo_page() else None
 

@@ -31,8 +31,8 @@ def display_static(batch: Batch) -> Refresh:
 
 
 def static_output(batch: Batch) -> object:
-    bundle = BatchCard(batch).to_bundle()
-    return SimpleNamespace(_repr_mimebundle_=lambda **_: bundle)
+    """Return a batch's card as a value that marimo displays without a widget."""
+    return SimpleNamespace(_repr_mimebundle_=BatchCard(batch).to_bundle)
 
 
 @contextmanager
