@@ -681,9 +681,7 @@ class CrashMagics(AgentbookMagics):
         book = agentbook.current()
         request = CellRequest(book, "crash", repr((agent.name, args.text, pause, args.saga)))
         plan = Plan(agent, args.text, request.origin, fault, pauses=True, steer=args.steer, saga=args.saga)
-        run_id = own_name(f"crash-{request.id_for('')[-12:]}")
-        request.record("")
-        run = show_experiment(book, plan, run_id, again=args.again)
+        run = show_experiment(book, plan, _id_of_experiment(request), again=args.again)
         book.last_run = run.id
         self.assign(run, args.o)
 
@@ -715,6 +713,19 @@ class CrashMagics(AgentbookMagics):
         if run_input is not None and not isinstance(what, BaseAgent):
             run_input = json_or_text(run_input)
         return self.assign(explore(what, run_input, **options), args.o)
+
+
+def _id_of_experiment(request: CellRequest) -> str:
+    """Return the id of a ``%crash run``. An equal cell of another notebook in the folder has another one."""
+    receipt = request.receipt("")
+    if receipt is not None:
+        return receipt.result
+    run_id = own_name(f"crash-{request.id_for('')[-12:]}")
+    taken = request.book.core.snapshot_of(run_id)
+    if taken is not None and whose(taken.origin, request.origin) == "other":
+        run_id = f"crash-{text_token(f'{run_id} {request.origin.notebook}')[:12]}"
+    request.record("", run_id)
+    return run_id
 
 
 def _arm(args: Namespace) -> None:

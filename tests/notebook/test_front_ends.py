@@ -245,11 +245,15 @@ def test_an_unsaved_copy_of_a_follow_up_never_changes_the_originals_conversation
 
 
 @pytest.mark.slow
-def test_a_crash_cell_is_not_repeated_once_it_is_saved(session):
+def test_a_crash_cell_is_not_repeated_once_it_is_saved_and_is_not_another_notebooks(session):
     cell = session.document.add('%crash run greeter "hi" --pause after_model')
-    session.document.run(cell)
+    assert "already started" not in session.document.run(cell).text
     session.document.save()
     assert "already started" in session.document.run(cell).text
+    session.kernel.until(lambda: session.started == 1)
+    session.document = Document(session.kernel, f"other{session.number}.ipynb")
+    session.restart()
+    assert "already started" not in session.document.run(session.document.add(cell.source)).text
 
 
 @pytest.mark.rule("recorded-work-is-not-repeated")
