@@ -46,7 +46,8 @@ def in_timeline(timeline, calls):
             # A cell says what its process met. The note says that the user has resolved the call since.
             call = work[row["position"]]
             note = "".join(row["notes"][-1:])
-            has_run_since = note == "user said it did not happen" and call.status != "open"
+            has_started_since = bool(call.events) and call.events[-1].kind == "started"
+            has_run_since = note == "user said it did not happen" and (call.status != "open" or has_started_since)
             is_resolved = note.startswith("user said") and not has_run_since
             told.append(_call(call, "✓ resolved" if is_resolved else [*cells.values()][-1]))
         elif row["call"].startswith("compensate ") and cells:
@@ -176,14 +177,20 @@ def _replay_disagreements(timeline, chat, calls):
     """Compare the number in the chat's last line of a takeover with the column of that process."""
     lines = re.findall(r"Process (\d+) took over(?: and replayed (\d+))?", "\n".join(row.text for row in chat.rows))
     processes = [process for process, _ in lines]
-    # A new attempt that reuses a result makes a call of its own, which is no part of the takeover's replay.
-    rows = [row for row in timeline.to_json()["rows"] if "reused from attempt" not in "".join(row["notes"])]
+    rows = timeline.to_json()["rows"]
     inputs = {call.position for call in calls if call.kind == "input"}
     for process, number in lines:
-        column = (row["processes"].get(process) for row in rows if row["position"] not in inputs)
-        replayed = sum(cell == "↺ from the journal" for cell in column)
+        replayed = sum(_is_replayed(row, process) for row in rows if row["position"] not in inputs)
         if processes.count(process) == 1 and int(number or 0) != replayed:
             yield f"the chat says that process {process} replayed {number or 0} calls, and the timeline {replayed}"
+
+
+def _is_replayed(row, process):
+    """Return whether a takeover has replayed a call. A new attempt that reuses a result makes a call of its own."""
+    cells = row["processes"]
+    if cells.get(process) != "↺ from the journal":
+        return False
+    return "reused from attempt" not in "".join(row["notes"]) or process != next(iter(cells))
 
 
 def disagreements(run):
