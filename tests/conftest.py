@@ -20,6 +20,7 @@ from pathlib import Path
 
 import hypothesis
 import pytest
+from hypothesis.internal.conjecture import providers as choice_providers
 from providers.server import ModelServer
 from support import tiers
 from support.deadlines import DEADLINE, NEVER
@@ -108,6 +109,18 @@ def _no_periodic_repair():
     """Keep the engines of this process from hiding a lost timer or task, by repairing its run before the deadline."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(Engine.__init__.__kwdefaults__, "reconcile_every", NEVER)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _repeatable_examples():
+    """Keep Hypothesis from drawing the literals of the imported modules, for which it has no setting.
+
+    Otherwise the examples of a fixed seed change with each edit of the package, and with the tests that ran earlier.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        if hypothesis.settings.default.derandomize:
+            patch.setattr(choice_providers, "_get_local_constants", choice_providers.Constants)
         yield
 
 
