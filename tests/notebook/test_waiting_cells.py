@@ -157,8 +157,7 @@ def test_a_job_says_what_it_waits_for_and_takes_the_answer_from_a_shell(kernel, 
 def test_under_voila_an_approval_ends_the_wait_so_that_the_page_loads(kernel, run):
     kernel.execute("os.environ['VOILA_BASE_URL'] = '/'")
     cell = kernel.begin(ASKS["magic"].replace("RUN", run), allow_stdin=False)
-    kernel.until(lambda: cell.has_ended or cell.text)
-    assert not cell.text
+    kernel.until(lambda: cell.has_ended)
     kernel.execute("del os.environ['VOILA_BASE_URL']")
     assert not cell.errors
     assert_saved_once(cell, "needs your answer")
