@@ -41,11 +41,12 @@ def run(request):
 def copies(cell, *, with_updates):
     """Return the HTML of the static copies that a reader of the saved cell sees."""
     outputs = {}
-    for output in cell.outputs:
-        place = output.content.get("transient", {}).get("display_id")
-        # ipykernel 6 attributes the updates of every card to the latest cell.
-        if place and (output.kind == "display_data" or (with_updates and place in outputs)):
-            outputs[place] = output.content["data"]["text/html"]
+    for heard in list(cell.kernel.heard):
+        place = heard.content.get("transient", {}).get("display_id")
+        is_output = heard.kind == "display_data" and heard.parent == cell.message
+        # An update finds its output by the id alone: ipykernel 6 attributes it to the latest request.
+        if place and (is_output or (with_updates and place in outputs)):
+            outputs[place] = heard.content["data"]["text/html"]
     # Viewers such as GitHub remove styles, so only a lost update may rely on one.
     styles = "" if with_updates else "".join(outputs.values())
     hidden = re.findall(r"\.(agentbook-place-\d+)\{display:none", styles)
