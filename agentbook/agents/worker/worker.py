@@ -120,9 +120,13 @@ class Worker:
         started = self.known.runs.get(question.data.decode())
         answer: Owner = "gone"
         if started is not None and self._pulls(started.what.name):
-            is_free = not self._slots.locked() and await self._user_loop_is_free()
+            has_slot = not self._slots.locked() or self._idle_loop() is not None
+            is_free = has_slot and await self._user_loop_is_free()
             answer = "free" if is_free else "busy"
         await self.loops.service.respond(question, answer.encode())
+
+    def _idle_loop(self) -> PullLoop | None:
+        return next((loop for loop in self._pulling.values() if loop.is_idle), None)
 
     async def _user_loop_is_free(self) -> bool:
         turned = asyncio.run_coroutine_threadsafe(asyncio.sleep(0), self.loops.user_loop)
@@ -227,9 +231,14 @@ class Worker:
             log.warning("Cannot decode a handed-over task: %s", error)
             return False
         kind = message.subject.split(".")[-4]
-        if not self._pulls(kind) or self._slots.locked():
+        if not self._pulls(kind):
             return False
-        await self._slots.acquire()
+        if not self._slots.locked():
+            await self._slots.acquire()
+        elif idle := self._idle_loop():
+            idle.give_up_slot()
+        else:
+            return False
         self._take(message, self._pulling[kind].heartbeat, handed=True)
         return True
 
@@ -385,6 +394,7 @@ class PullLoop:
         self._fetch_seconds = fetch_seconds
         self._take = take
         self._fetching: float | None = None
+        self._idle: asyncio.Timeout | None = None
         self._served: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._broken_since: float | None = None
 
@@ -396,6 +406,21 @@ class PullLoop:
     @property
     def broken_for(self) -> float:
         return 0.0 if self._broken_since is None else time.monotonic() - self._broken_since
+
+    @property
+    def is_idle(self) -> bool:
+        """True if the loop occupies a slot only to wait for a task."""
+        return self._idle is not None
+
+    def give_up_slot(self) -> None:
+        """End the fetch of an idle loop, and pass its slot to the caller.
+
+        The server serves the oldest pull request first, so a worker's own fetch may never receive the task that other
+        books are trying to hand over to it.
+        """
+        assert self._idle is not None
+        self._idle.reschedule(0)
+        self._idle = None
 
     async def run(self) -> None:
         pause = _MIN_BACKOFF
@@ -430,6 +455,11 @@ class PullLoop:
             batch = 1
             while True:
                 found = await self._fetch(puller, await self._room(batch))
+                if found is None:
+                    # The request is still open on the server, and would receive a task for which there is no slot.
+                    await puller.close()
+                    puller = await service.pull(TASKS, durable)
+                    found = []
                 for message in found:
                     self._take(message, self.heartbeat)
                 # An idle loop occupies one slot. With a backlog, the batch size doubles.
@@ -445,20 +475,32 @@ class PullLoop:
             room += 1
         return room
 
-    async def _fetch(self, puller: Puller, room: int) -> list[Delivery]:
+    async def _fetch(self, puller: Puller, room: int) -> list[Delivery] | None:
+        """Return up to `room` tasks, and release the other slots. Return None after `give_up_slot`."""
         deliveries: list[Delivery] = []
+        self._idle = interruption = asyncio.timeout(None)
         try:
-            await self._wait_for_user_loop()
-            self._fetching = time.monotonic()
-            # A batch fetch times out quickly, so that it does not starve other types of slots.
-            seconds = self._fetch_seconds() if room == 1 else _MORE_SECONDS
-            deliveries = await puller.fetch(room, seconds)
+            async with interruption:
+                await self._wait_for_user_loop()
+                self._fetching = time.monotonic()
+                # A batch fetch times out quickly, so that it does not starve other types of slots.
+                seconds = self._fetch_seconds() if room == 1 else _MORE_SECONDS
+                deliveries = await puller.fetch(room, seconds)
             self.error = self._broken_since = None
+        except TimeoutError:
+            if not interruption.expired():
+                raise
         finally:
-            self._fetching = None
-            for _ in range(room - len(deliveries)):
+            has_given_up = not self.is_idle
+            self._idle = self._fetching = None
+            used = 1 if has_given_up else len(deliveries)
+            for _ in range(room - used):
                 self._slots.release()
-        return deliveries
+        if not has_given_up:
+            return deliveries
+        for delivery in deliveries:
+            await delivery.nak()  # it arrived just before the interruption
+        return None
 
     async def _wait_for_user_loop(self) -> None:
         """Wait until the user loop is responsive. While user code blocks it, other workers should take the tasks."""

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import sys
+import threading
 import weakref
 from functools import partial
 
@@ -42,6 +43,40 @@ def test_two_books_never_run_each_others_agent_of_one_name(new_book):
         for number in range(10)
     ]
     assert [run.wait() for run, _ in runs] == [said for _, said in runs]
+
+
+@pytest.mark.parametrize("slots", [1, 2])
+def test_a_slot_that_only_waits_for_a_task_takes_one_that_is_handed_over(new_book, monkeypatch, slots):
+    # On a loaded machine, a slow reply would also mean "busy".
+    monkeypatch.setattr("agentbook.agents.worker.worker._TURN_SECONDS", DEADLINE)
+    monkeypatch.setattr("agentbook.agents.worker.who_executes_a_run.SILENCE", DEADLINE)
+    owner, started, finish = new_book(concurrency=slots), [], threading.Event()
+
+    def open_pulls():
+        return owner.core.service.call(owner.core.connection.fetching, TASKS, "w-greeter")
+
+    async def model(request):
+        started.append(request)
+        await asyncio.to_thread(finish.wait, DEADLINE)
+        return "mine"
+
+    # The server serves the oldest pull request first, so these books receive the owner's tasks.
+    for _ in range(slots):
+        new_book().register(saying("theirs"))
+    wait_until(lambda: open_pulls() == slots)
+    agent = Agent("greeter", model=model)
+    owner.register(agent)
+    wait_until(lambda: open_pulls() == slots + 1)
+
+    try:
+        runs = [owner.start(agent, "hi") for _ in range(slots)]
+        wait_until(lambda: len(started) == slots)
+        assert [run.journal()[0].delivery for run in runs] == [1] * slots
+        assert open_pulls() <= slots  # a full worker has none
+        runs.append(owner.start(agent, "one too many"))
+    finally:
+        finish.set()
+    assert [run.wait() for run in runs] == ["mine"] * (slots + 1)
 
 
 def counter(said, turns=2):
