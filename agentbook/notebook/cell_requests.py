@@ -213,15 +213,16 @@ class UnidentifiedCell(UsageError):
         receipt: the newest receipt of that text, if there is only one such conversation.
     """
 
-    def __init__(self, earlier: list[Receipt], text: str, current: str | None) -> None:
+    def __init__(self, earlier: list[Receipt], magic: str, text: str, current: str | None) -> None:
         lines = list(dict.fromkeys(receipt.line for receipt in reversed(earlier)))
         equal = [receipt for receipt in earlier if receipt.text == text]
         self.receipt = equal[-1] if equal and len(lines) == 1 else None
         message = (
-            f"Nothing was sent: this may be a cell of run {' or '.join(lines[:_NAMED_RUNS])}, and the front end does "
-            "not say. If it is, first run that conversation's %%turn cell. Otherwise name the run after the magic"
+            f"Nothing was sent, because this may be an old cell of run {' or '.join(lines[:_NAMED_RUNS])}.\n"
+            "If it is, first run the %%turn cell of that conversation.\n"
+            f"If it is new, name its run: %{magic.replace('_', '')} {first_try(current) if current else 'RUN'} …"
         )
-        super().__init__(f"{message}: {first_try(current)} is the current one." if current else f"{message}.")
+        super().__init__(message)
 
 
 class CellRequest:
@@ -235,6 +236,7 @@ class CellRequest:
     def __init__(self, book: Book, magic: str, text: str, word: str | None = None) -> None:
         self.book = book
         self.origin = executing_cell()
+        self._magic = magic
         self._word = word
         self._text = text_token(f"{magic} {text}")
         _execution.calls.update([magic, self._text])
@@ -290,7 +292,7 @@ class CellRequest:
 
     def lines(self) -> set[str]:
         """Return the conversations for which this magic has a receipt, even one from before its cell had an id."""
-        own = [receipt for receipt in self._of_cell() if receipt.slot.split()[0] == self._slot.split()[0]]
+        own = [receipt for receipt in self._of_cell() if receipt.slot.split()[0] == self._magic]
         return {receipt.line for receipt in [*own, *self._maybe_own()]}
 
     def address(self, named: Run | None) -> Run:
@@ -321,8 +323,9 @@ class CellRequest:
         for receipt in earlier:
             if current is not None and (first_try(current) == receipt.line or current == receipt.result):
                 return Run(self.book, receipt.run)
-        if earlier:
-            raise UnidentifiedCell(earlier, self._text, current)
+        follows_current = current is not None and not _request()  # a terminal has no old cells to go back to
+        if earlier and not follows_current:
+            raise UnidentifiedCell(earlier, self._magic, self._text, current)
         if current is None and not is_identified:
             raise UsageError(
                 "Nothing was sent: this kernel has not shown a run yet. First run the %%turn cell of the conversation, "

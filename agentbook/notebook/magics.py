@@ -243,7 +243,7 @@ def _recorded_message(doubt: UnidentifiedCell) -> RunCard:
     run = Run(agentbook.current(), doubt.receipt.run)
     if run.status == "purged":
         raise doubt
-    echo(f"{doubt} The card shows the recorded message.")
+    echo(f"{doubt}\nThe card shows the recorded message.")
     if not has_moved_on(run, doubt.receipt.result):
         continue_here(run)
     return RunCard(run, found="finished", message=doubt.receipt.result)

@@ -133,3 +133,10 @@ def test_ctrl_c_ends_the_wait_and_gives_the_keyboard_back(terminal, wait):
     terminal.execute("from agentbook.book.waiting import front_end")
     assert "True" in terminal.execute("print(front_end.keyboard.acquire(timeout=30)); front_end.keyboard.release()")
     assert "'waiting'" in terminal.execute(f"book.get({run!r}).status")
+
+
+def test_the_same_follow_up_goes_to_each_conversation_that_it_follows(terminal):
+    for gate in ("ada", "ben"):
+        (terminal.folder / gate).touch()
+        terminal.execute(f"%%turn finder --run {gate} --wait\n{gate}\n\n")
+        assert f"{gate} · finder" in terminal.execute("%followup --wait And?")
