@@ -86,4 +86,4 @@ def _themed(light: str, dark: str) -> str:
         return light
     channels = zip(bytes.fromhex(light[1:]), bytes.fromhex(dark[1:]), strict=True)
     values = " ".join(f"calc({start} + {end - start}*var(--ab-dark))" for start, end in channels)
-    return f"rgb(from currentColor {values}/1)"
+    return f"rgb(from currentColor {values.replace('+ -', '- ')}/1)"
