@@ -80,6 +80,11 @@ def note_cell(text: str) -> None:
     _execution.messages.clear()
 
 
+def is_new_in_vs_code() -> bool:
+    """Return whether VS Code has sent the executing cell, and `note_cell` is still to come. False for a nested cell."""
+    return editor.is_new(_request())
+
+
 def executing_cell() -> Origin:
     return here() or Origin(notebook=str(Path.cwd()))
 

@@ -6,12 +6,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from IPython.core.getipython import get_ipython
+from IPython.display import clear_output
 
 from agentbook.base.errors import StepMismatch
 from agentbook.book import book, run
 from agentbook.book.reading.live_display import live_views
 from agentbook.notebook import debug_magic
-from agentbook.notebook.cell_requests import note_cell, trail
+from agentbook.notebook.cell_requests import is_new_in_vs_code, note_cell, trail
 from agentbook.notebook.completion import register_completer, unregister_completer
 from agentbook.notebook.live_widgets import widget_of
 from agentbook.notebook.magic_lines import await_magics, keep_question_marks
@@ -32,7 +33,8 @@ def load(shell: InteractiveShell) -> None:
     if not trail[-1]:
         for text in getattr(shell.history_manager, "input_hist_raw", ()):
             note_cell(text)
-    shell.events.register("pre_run_cell", _before_cell)
+    # First, so that it does not clear what another callback prints, such as an error of `%autoreload`.
+    shell.events.callbacks["pre_run_cell"].insert(0, _before_cell)
     shell.events.register("post_run_cell", _after_cell)
     shell.events.register("post_run_cell", _define_book)
     live_views.update(widget=widget_of, waited=save_after_wait, find_card=find_card)
@@ -58,6 +60,9 @@ def unload(shell: InteractiveShell) -> None:
 
 
 def _before_cell(info: ExecutionInfo) -> None:
+    if is_new_in_vs_code():
+        # VS Code keeps a cell's old outputs if an earlier cell's card is updated just as this one is sent.
+        clear_output()
     note_cell(info.raw_cell or "")
     cards_of_cell.clear()
 

@@ -7,7 +7,7 @@ from itertools import count
 import pytest
 from agents.ledger import Ledger
 from support.kernels import Kernel
-from support.vs_code import Document, uri_of
+from support.vs_code import Document, kept_outputs, uri_of
 from support.widget_requests import ask
 
 from agentbook.base.settings import Settings
@@ -172,6 +172,25 @@ def test_in_vs_code_run_all_follows_the_order_of_the_saved_cells(session):
     document.add("%followup --wait three", at=1)
     session.save()
     assert [document.run(cell).answer for cell in document.cells] == ["A", "A | three", "A | three | two"]
+
+
+@pytest.mark.parametrize("source", ["%%turn clerk\nA", "print('no card')"])
+def test_in_vs_code_a_cell_keeps_no_outputs_of_its_previous_execution(kernel, source):
+    kernel.execute(AGENT)
+    document = Document(kernel, f"again{next(numbers)}.ipynb")
+    cell = document.add(source)
+    first = document.run(cell)
+    second = document.run(cell)
+    assert {output.parent for output in kept_outputs(first, second)} == {second.message}
+
+
+def test_in_vs_code_a_cell_keeps_what_precedes_a_nested_cell_and_what_other_extensions_print(kernel):
+    document = Document(kernel, f"nested{next(numbers)}.ipynb")
+    kernel.execute("def hook(info): print('hook')\nget_ipython().events.register('pre_run_cell', hook)")
+    kernel.execute("%reload_ext agentbook")
+    cell = document.run(document.add("print('outer')\nget_ipython().run_cell('print(1)');"))
+    kernel.execute("get_ipython().events.unregister('pre_run_cell', hook)")
+    assert "".join(output.content["text"] for output in kept_outputs(cell)).split() == ["hook", "outer", "hook", "1"]
 
 
 def test_jupyterlab_recognizes_the_cells_that_vs_code_has_saved(session):

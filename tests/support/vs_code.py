@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
 
-from support.kernels import Cell, Kernel
+from support.kernels import Cell, Heard, Kernel
 
 
 def uri_of(notebook: Path, number: int) -> str:
@@ -67,3 +67,18 @@ class Document:
         """Execute a cell, after an edit if `source` is given."""
         cell.source = source or cell.source
         return self.begin(cell).wait()
+
+
+def kept_outputs(*executions: Cell) -> list[Heard]:
+    """Return a cell's outputs if, as each execution was sent, a display update for another cell has arrived.
+
+    VS Code then omits to clear the cell.
+    """
+    kept: list[Heard] = []
+    for execution in executions:
+        for output in execution.outputs:
+            if output.kind == "clear_output":
+                kept.clear()
+            elif output.kind != "update_display_data":
+                kept.append(output)
+    return kept

@@ -55,6 +55,11 @@ def _normalized(source: str) -> str:
     return source.replace("\r\n", "\n").strip()
 
 
+def _uri_in(request: dict[str, Any]) -> str | None:
+    uri = str(request.get("metadata", {}).get("cellId"))
+    return uri if uri.startswith("vscode-") else None
+
+
 def _number_in(uri: str) -> int | None:
     found = _NUMBER.search(uri)
     return int(found[found.lastindex or 0], 7) if found else None
@@ -77,8 +82,8 @@ class Editor:
 
     def note(self, request: dict[str, Any]) -> str | None:
         """Note the source in an ``execute_request``. Return its cell's URI, or None if VS Code has not sent it."""
-        uri = str(request.get("metadata", {}).get("cellId"))
-        if not uri.startswith("vscode-"):
+        uri = _uri_in(request)
+        if uri is None:
             return None
         with self._lock:
             if request["header"]["msg_id"] in self._requests:
@@ -92,6 +97,10 @@ class Editor:
             self._sources.pop(uri, None)
             self._sources[uri] = _normalized(request["content"].get("code", ""))
         return uri
+
+    def is_new(self, request: dict[str, Any]) -> bool:
+        """Return whether VS Code has sent a request that is not noted yet."""
+        return _uri_in(request) is not None and request["header"]["msg_id"] not in self._requests
 
     def has_executed(self, uri: str) -> bool:
         return uri in self._sources
