@@ -61,10 +61,14 @@ export class Transcript {
     this.sizes = new window.ResizeObserver(() => this.resized());
     this.sizes.observe(content);
     this.sizes.observe(this.root);
+    this.isChanging = false; // whether rows have changed since the last frame
+    this.rows = new window.MutationObserver(() => this.changed());
+    this.rows.observe(content, { childList: true, subtree: true });
   }
 
   close() {
     this.sizes.disconnect();
+    this.rows.disconnect();
   }
 
   isAtEnd() {
@@ -76,10 +80,20 @@ export class Transcript {
     const { scrollTop, scrollHeight, clientHeight } = this.root;
     if (clientHeight === 0) return;
     // The browser also scrolls up, when a row disappears. By the time of this event, others may have been added.
-    const isByUser = this.isHandled || scrollHeight - clientHeight === this.end;
+    const isByUser = this.isHandled || (!this.isChanging && scrollHeight - clientHeight === this.end);
     if (this.isAtEnd()) this.follows = true;
     else if (scrollTop < this.top && isByUser) this.follows = false;
     this.top = scrollTop;
+  }
+
+  // A row may be replaced by one of the same height, so that the browser has scrolled but no size has changed.
+  changed() {
+    if (this.isChanging) return;
+    this.isChanging = true;
+    window.requestAnimationFrame(() => {
+      this.isChanging = false;
+      if (this.follows && !this.isHandled) this.toEnd();
+    });
   }
 
   resized() {
