@@ -5,6 +5,8 @@ import { closeStalePrompts, copyToPrompt } from "./prompts.js";
 
 const LOOK_AT_KERNEL = 1000; // milliseconds
 
+const SEARCH_PAUSE = 100; // milliseconds between the widget manager's searches for a model
+
 const KEPT = 2000; // the maximum number of messages buffered for views that open later
 
 /** @type {("keydown" | "keyup" | "keypress")[]} */
@@ -21,10 +23,27 @@ export function keep(model) {
   const reply = ({ type }) => type === "ping" && greet();
   model.on("msg:custom", reply);
   greet();
+  if (document.body.dataset.voila) showIfAbandoned(model);
   return () => {
     model.off("msg:custom", reply);
     forget();
   };
+}
+
+// The widget manager searches for an output's model for two seconds. If the models arrive during its last pause, it
+// gives up for good. A visitor of Voilà cannot display the widget again, so make the missing view.
+/** @param {ab.Model} model */
+async function showIfAbandoned(model) {
+  const manager = model.widget_manager;
+  const key = model.get("key");
+  do {
+    await new Promise((resolve) => window.setTimeout(resolve, 2 * SEARCH_PAUSE));
+  } while (manager.restoredStatus === false);
+  const inner = await manager.get_model(key);
+  const output = document.querySelector(`.agentbook-of-${key}`)?.closest(".jp-OutputArea-child");
+  if (!output || Object.keys(inner.views).length) return;
+  const view = await manager.create_view(inner);
+  output.after(view.el);
 }
 
 // Buffer the updates of one part of a model, or else those of the model itself.

@@ -31,11 +31,13 @@ declare namespace ab {
   interface WidgetManager {
     kernel?: Kernel;
     context?: { model?: Notebook };
+    restoredStatus?: boolean;
     get_model(id: string): Promise<InnerModel>;
     create_view?(model: InnerModel): Promise<{ el: HTMLElement; remove(): void }>;
   }
 
   interface InnerModel {
+    views: Record<string, unknown>;
     _handle_comm_msg?(message: object): Promise<void>;
     comm?: { on_msg(listener: (message: { content: { data: { method: string; content: Message } } }) => void): void };
     trigger(event: string, message: Message, buffers: []): void;

@@ -18,6 +18,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import KW_ONLY, dataclass, replace
+from functools import partial
 from html import escape
 from typing import Any, Self
 from weakref import WeakKeyDictionary
@@ -86,6 +87,7 @@ _NO_SCRIPT = guarded(
     "where the Jupyter server runs, or allow the editor to download widgets, and reload the page. Until then, use "
     "<code>%followup</code>, and <code>--wait</code>, which prompts for approvals.</p>"
 )
+_RELOAD = guarded("<p>This is a static copy. If the live view does not replace it in a moment, reload the page.</p>")
 
 _drawings: dict[asyncio.Task[None], RunViews] = {}
 _live: WeakKeyDictionary[Book, LiveRuns] = WeakKeyDictionary()
@@ -152,6 +154,7 @@ class LiveWidget(anywidget.AnyWidget):
             self._service = handle.core.service
         elif not isinstance(handle, LoadedRun):
             self._service = handle.book.core.service
+        self._has_visitor = bool(visitor())
         self._cell = copy_context()
         self._saved: Mapping[str, object] = {}
         self._saving = threading.Lock()
@@ -281,6 +284,8 @@ class LiveWidget(anywidget.AnyWidget):
             style += f".{own}.{_PLACE}-{place - 1}{{display:none}}"
         classes = f"{_SAVED} {own} agentbook-save-{number} {_PLACE}-{place}"
         notice = _NO_SCRIPT if _script.has_loaded is False else ""
+        if self._has_visitor:
+            notice = _RELOAD
         html = f'<div class="{classes}"><style>{style}</style>{notice}{self._saved["text/html"]}</div>'
         return {**self._saved, "text/html": html}
 
@@ -334,7 +339,6 @@ class CardWidget(LiveWidget):
             handle, name, ["chat", "comparison", "graph", "timeline"], ["timeline.css", "chat.css", "card.css"]
         )
         self._displayed = False
-        self._has_visitor = bool(visitor())
         self._first_save: Future[None] | None = None
         self._held_back: object = None  # the request id of the message that got a warning
         self._drawing = asyncio.Lock()
@@ -445,14 +449,15 @@ class CardWidget(LiveWidget):
         text = str(chat)
         if _is_working(chat):
             text += f"\n\n{words.how_to_see_the_answer(self._card.run.id)}"
+        render = partial(chat_display.render_html, chat, has_cell=not self._has_visitor)
         if self._saves_only_chat:
-            return {"text/html": chat_display.render_html(chat, {}), "text/plain": text}
+            return {"text/html": render({}), "text/plain": text}
         timeline = self._views.timeline.timeline
         if chat.frame.tab == "timeline" or chat.frame.eventful:
             text += f"\n\n{timeline}"
         drawing = self._graph.get(_state_of(timeline), _NOT_DRAWN)
         tabs = {"timeline": timeline.to_html(head=False), "graph": drawing}
-        return {"text/html": chat_display.render_html(chat, tabs), "text/plain": text}
+        return {"text/html": render(tabs), "text/plain": text}
 
     def _frame(self) -> Frame:
         card = self._card

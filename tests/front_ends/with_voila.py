@@ -12,6 +12,21 @@ from support.readme_example import ANSWER, FULL_REFUND, HALF_REFUND, HELD_SETUP,
 
 CHAT = [block.code for block in blocks("docs/how-to/front-ends.md", "ipython", section="Voilà")]
 GREETING = "Which order shall I refund?"
+# The widgets arrive during the last pause of the manager's search for them, as they may on a busy machine.
+LATE_WIDGETS = """{
+  const later = window.setTimeout;
+  const send = WebSocket.prototype.send;
+  const searching = Promise.withResolvers();
+  WebSocket.prototype.send = function (data) {
+    searching.promise.then(() => send.call(this, data));
+  };
+  window.setTimeout = (wake, ...rest) => {
+    if (!new Error().stack.includes("get_model")) return later(wake, ...rest);
+    searching.resolve();
+    const wakeIfRestored = () => (jupyterapp.widgetManager.restoredStatus ? wake() : later(wakeIfRestored, 10));
+    return later(wakeIfRestored, 2000);
+  };
+}"""
 
 
 def serve(workspace, cells, *options):
@@ -73,6 +88,27 @@ def test_each_visitor_has_a_conversation_and_an_effect_key_pays_once(workspace, 
     ada.say("Order 42, please.")
     ada.reads("Order 42 is refunded.")
     assert payments(workspace.notebooks) == ["order 42", "order 7", "order 8"]
+
+
+def test_a_visitor_gets_the_live_card_after_the_widget_manager_has_given_up(workspace, new_page):
+    serve(workspace, CHAT)
+    page = new_page()
+    page.add_init_script(LATE_WIDGETS)
+    ada = Visitor(workspace, page)
+    expect(page.get_by_text("Error displaying widget: model not found")).to_be_attached()
+    ada.reads(GREETING)
+    ada.say("Order 42, please.")
+    ada.reads("Order 42 is refunded.")
+    assert ada.sees_only_the_card()
+
+
+def test_a_visitor_whose_card_does_not_load_is_told_to_reload(workspace, new_page):
+    serve(workspace, CHAT)
+    page = new_page()
+    page.add_init_script("WebSocket.prototype.send = () => {};")
+    Visitor(workspace, page)
+    expect(page.get_by_text("reload the page")).to_be_visible()
+    assert "Run the cell" not in page.locator("#rendered_cells").inner_text()
 
 
 def test_a_steer_reaches_only_its_visitors_run_which_is_readable_in_both_themes(workspace, new_page):

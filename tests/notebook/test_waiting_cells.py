@@ -164,6 +164,16 @@ def test_under_voila_an_approval_ends_the_wait_so_that_the_page_loads(kernel, ru
     assert_saved_once(cell, "needs your answer")
 
 
+def test_under_voila_a_static_copy_advises_a_reload_because_a_visitor_has_no_cells(kernel, run):
+    kernel.execute("os.environ['VOILA_BASE_URL'] = '/'")
+    cell = kernel.execute(f"%%turn holder --run {run}\n{run}", allow_stdin=False)
+    kernel.execute("del os.environ['VOILA_BASE_URL']")
+    (copy,) = copies(cell, with_updates=False)
+    kernel.open_gate(run)
+    assert "reload the page" in copy
+    assert "Run the cell" not in copy
+
+
 def test_a_card_says_that_its_script_has_not_loaded_until_it_has(kernel, run):
     kernel.execute("agentbook.notebook.widgets._script.has_loaded = None; agentbook.notebook.widgets._LOAD_SECONDS = 1")
     cell = kernel.execute(f"%%turn holder --run {run}\n{run}", allow_stdin=True)

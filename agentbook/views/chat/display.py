@@ -120,14 +120,15 @@ class Chat:
         return {"text/html": render_html(self), "text/plain": str(self)}
 
 
-def render_html(chat: Chat, tabs: Mapping[str, str] | None = None) -> str:
+def render_html(chat: Chat, tabs: Mapping[str, str] | None = None, *, has_cell: bool = True) -> str:
     """Render a chat as a self-contained HTML fragment of bounded size. A long chat omits its earlier calls first.
 
     Args:
         tabs: the HTML of the card's other tabs, by name. Without scripts, each tab is a section that can be folded.
+        has_cell: False if the reader cannot run the card's cell again.
     """
     frame = chat.frame
-    shown = _html_top(frame) + _html_news(frame, is_saved=tabs is not None)
+    shown = _html_top(frame) + _html_news(frame, advises_rerun=has_cell and tabs is not None)
     sections = {"chat": _html_conversation(chat), **(tabs or {})}
     for name, content in sections.items():
         if name == "chat" == frame.tab:
@@ -149,13 +150,13 @@ def _html_top(frame: Frame) -> str:
     return f'<div class="ab-top">{top}</div>'
 
 
-def _html_news(frame: Frame, *, is_saved: bool) -> str:
+def _html_news(frame: Frame, *, advises_rerun: bool) -> str:
     sentences: list[str] = []
     if frame.lead:
         sentences.append(f"<b>{escape(frame.lead)}</b>")
     if frame.news:
         sentences.append(escape(frame.news))
-    if is_saved and frame.ended is None and frame.tone != "ok":
+    if advises_rerun and frame.ended is None and frame.tone != "ok":
         sentences.append(words.SAVED_BEFORE_END)
     kind = "ab-news" if sentences else "ab-news ab-why"
     if frame.tries and frame.tries.html:

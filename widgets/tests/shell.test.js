@@ -1,0 +1,38 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { keep } from "../shell.js";
+import { Model, newPage } from "./page.js";
+
+// Returns the number of views that the script adds to a page of Voilà, whose manager makes `views` once it has restored.
+async function viewsAdded(views) {
+  const dom = newPage();
+  document.body.dataset.voila = "voila";
+  document.body.innerHTML = '<div class="jp-OutputArea-child"><div class="agentbook-of-one"></div></div>';
+  const timers = [];
+  window.setTimeout = (wake) => timers.push(wake);
+  const passTime = () => {
+    timers.splice(0).forEach((wake) => wake());
+    return new Promise(setImmediate);
+  };
+  const inner = { id: "one", views: {} };
+  const model = Object.assign(new Model(), { get: () => "one" });
+  Object.assign(model.widget_manager, { restoredStatus: false, get_model: async () => inner });
+
+  keep(model);
+  await passTime();
+  model.widget_manager.restoredStatus = true;
+  inner.views = views;
+  await passTime();
+
+  const added = document.body.children.length - 1;
+  dom.window.close();
+  return added;
+}
+
+test("in Voilà, a card shows itself if the widget manager has given up", async () => {
+  assert.equal(await viewsAdded({}), 1);
+});
+
+test("in Voilà, a card that the widget manager shows late is not shown twice", async () => {
+  assert.equal(await viewsAdded({ first: {} }), 0);
+});
