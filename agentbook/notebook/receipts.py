@@ -40,8 +40,8 @@ class Receipt(BaseModel, frozen=True, defer_build=True):
     """
 
     request: str
-    text: str
-    repeat: int
+    text: str = ""
+    repeat: int = 1
     slot: str
     origin: Origin
     run: str
