@@ -341,7 +341,7 @@ def shielded(command: Sequence[str]) -> Generator[list[str]]:
 
     VS Code sends SIGINT to every descendant of a kernel, except on Windows. Ignoring or blocking the signal is not
     enough, because programs such as Node.js and nats-server undo that. So the program runs outside the process tree,
-    behind `stand_in.py`. Other processes keep ordinary children: in a container, nobody may collect an orphan.
+    behind `stand_in.py`. Other processes keep ordinary children: a container may have no process that reaps orphans.
     """
     if sys.platform == "win32" or not is_kernel():
         yield [*command]
