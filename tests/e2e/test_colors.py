@@ -16,6 +16,7 @@ from support.kernels import WIDGET, Kernel
 
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded
+from agentbook.views.html import figure
 
 AGENTS = '''
 %load_ext agentbook
@@ -252,3 +253,10 @@ def test_a_browser_without_relative_colors_gets_the_whole_light_theme(page):
         assert set(page.locator(".agentbook-run").evaluate_all(_BACKGROUNDS)) == {"light"}
     finally:
         page.locator("style").evaluate_all(_REPLACE, syntax[::-1])
+
+
+def test_the_dark_layer_covers_a_graph_that_scrolls(browser):
+    graph = '<div class="ab-drawing"><svg width="200" height="600" viewBox="0 0 200 600"></svg></div>'
+    page = browser.new_page()
+    page.set_content(figure("Graph", f'<div class="ab-graph" style="height:200px">{graph}</div>', "graph"))
+    assert page.locator(".ab-drawing").evaluate("(node) => getComputedStyle(node, ':after').height") == "600px"

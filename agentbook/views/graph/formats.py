@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from html import escape
+from subprocess import SubprocessError
 from typing import Literal, NamedTuple, get_args
 
 from pydantic import JsonValue
@@ -188,7 +189,7 @@ class Graph:
             case "mermaid":
                 bundle = dict.fromkeys(["text/plain", "text/vnd.mermaid"], self.to_mermaid())
                 # For front ends that cannot draw Mermaid. JupyterLab ranks SVG below Mermaid, but HTML above it.
-                with suppress(MissingExtra):
+                with suppress(MissingExtra, SubprocessError):
                     bundle["image/svg+xml"] = following_theme(self.to_svg())
                 return bundle
             case "graphviz" | "svg":
