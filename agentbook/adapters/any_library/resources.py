@@ -37,7 +37,7 @@ class ProviderResources:
         if http.upload_id is None or offset is None:
             return None
         parts = self._uploads[http.upload_id]
-        parts[offset] = http.content_digest
+        parts[offset] = http.content_digest()
         return parts
 
     async def request(self, method: str, outgoing: Outgoing, work: Work) -> AdapterReply | RequestFailed:

@@ -9,13 +9,29 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from agentbook.adapters.any_library.formats import UNREADABLE, format_at
+from agentbook.adapters.any_library.formats import UNREADABLE, Json, format_at
 from agentbook.adapters.any_library.wire import OpaqueRequest, WireRequest, json_object
 from agentbook.adapters.api import CredentialFinder, digest
+
+IGNORED_FIELDS = (
+    "prompt_cache_key",
+    "prompt_cache_retention",
+    "safety_identifier",
+    "user",
+    "metadata",
+    "labels",
+    "session_id",
+    "trace",
+)
+"""The top-level fields that do not identify a request to a model (reference/journaled-requests.md).
+
+They serve caches, billing and tracing, and libraries fill some with a new id in each execution. Add only a field that
+cannot change what the model writes: `prompt_cache_options` can, because its `prewarm` suppresses the output.
+"""
 
 # Bedrock's streams are left out: a secret in their binary frames could not be redacted.
 _GENERATION = re.compile(
@@ -77,13 +93,15 @@ class HttpRequest:
             return [(name.decode(errors="replace"), value.decode(errors="replace")) for name, value in found]
         return []
 
-    @property
-    def content_digest(self) -> str:
-        """A digest of the body, without the random boundary and the credentials of a form."""
+    def content_digest(self, ignored: Collection[str] = ()) -> str:
+        """Return a digest of the body, without the random boundary, the credentials and `ignored` fields of a form."""
         boundary = self.headers.get("content-type", "").partition("boundary=")[2].strip('"')
         content = (self.content or b"").replace(boundary.encode(), b"")
-        for _, value in self._form_fields():
-            if value in self.secrets:
+        for name, value in self._form_fields():
+            if name in ignored:
+                part = f'--\r\nContent-Disposition: form-data; name="{name}"\r\n\r\n{value}\r\n'
+                content = content.replace(part.encode(), b"")
+            elif value in self.secrets:
                 content = content.replace(value.encode(), b"")
         return hashlib.sha256(content).hexdigest()
 
@@ -142,37 +160,41 @@ def read_request(http: HttpRequest, earlier_parts: object = None) -> tuple[WireR
     if http.content is None or http.is_unfinished_upload or http.is_ollama_setup or not http.is_listed:
         return None
     target = [http.method, http.path, sorted(http.query)]
+    body = {name: value for name, value in http.body.items() if name not in IGNORED_FIELDS}
     with suppress(*UNREADABLE):
-        conversation = _conversation(http)
+        conversation = _conversation(http, body)
         if conversation is not None:
-            return conversation, [target, conversation.format.comparable(http.body)]
-    identity = [target, http.body or http.content_digest, earlier_parts]
-    request = _other_inference(http, identity) or _resource(http, identity)
+            return conversation, [target, conversation.format.comparable(body)]
+    identity = [target, body or http.content_digest(IGNORED_FIELDS), earlier_parts]
+    request = _other_inference(http, body, identity)
+    if request is None:  # the metadata of a file or a batch is part of what the provider stores and returns
+        identity = [target, http.body or http.content_digest(), earlier_parts]
+        request = _resource(http, identity)
     if request is None:
         return None
     return request, identity
 
 
-def _conversation(http: HttpRequest) -> WireRequest | None:
+def _conversation(http: HttpRequest, body: Json) -> WireRequest | None:
     format_ = format_at(http.path)
     if format_ is None or http.method != "POST":
         return None
     if http.path.endswith(":streamGenerateContent") and ["alt", "sse"] not in http.query:
         return None  # the reply is one JSON array
     if http.model:
-        return WireRequest(format_, http.body, http.model)
+        return WireRequest(format_, body, http.model)
     if http.path.endswith("/chat/completions") or http.is_from_provider_client:  # the server chooses the model
-        return WireRequest(format_, http.body, "model")
+        return WireRequest(format_, body, "model")
     return None
 
 
-def _other_inference(http: HttpRequest, identity: object) -> OpaqueRequest | None:
+def _other_inference(http: HttpRequest, body: Json, identity: object) -> OpaqueRequest | None:
     auxiliary = _AUXILIARY.search(http.path)
     route = auxiliary or _GENERATION.search(http.path)
     if route is None or http.method != "POST" or not (http.model or http.is_from_provider_client):
         return None
     name = re.split("[/:]", route[0])[-1]
-    shown = {field: value for field, value in http.body.items() if field not in ("model", "tools")}
+    shown = {field: value for field, value in body.items() if field not in ("model", "tools")}
     shown |= {"route": name, "digest": digest(identity)[:16]}
     tools = []
     if not auxiliary and isinstance(http.body.get("tools"), list):
