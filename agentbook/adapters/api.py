@@ -63,6 +63,7 @@ from agentbook.agents.worker.turn import Turn
 from agentbook.base import codec
 from agentbook.base.codec.schemas import FOR_STAFF, validation_error
 from agentbook.base.credentials import CredentialFinder
+from agentbook.base.differences import Difference, first_difference
 from agentbook.base.errors import (
     CancelSignal,
     ConfigError,
@@ -116,6 +117,7 @@ __all__ = [
     "CredentialFinder",
     "DeferredCalls",
     "DepsSnapshot",
+    "Difference",
     "InitialState",
     "InvocationCheck",
     "MissingExtra",
@@ -138,6 +140,7 @@ __all__ = [
     "detached_context",
     "digest",
     "entering_other_run",
+    "first_difference",
     "is_replayed_code",
     "is_serializable",
     "is_table_or_picture",
