@@ -9,6 +9,7 @@ from agentbook.models.messages import arguments_of
 from agentbook.models.plain_values import readable
 from agentbook.models.provider_client import on_this_loop, secrets_of
 from agentbook.models.provider_messages import (
+    CallSeparator,
     check_complete,
     content_of,
     preview_activity,
@@ -21,6 +22,7 @@ from agentbook.models.provider_messages import (
 
 __all__ = [
     "MAX_RESULT_CHARACTERS",
+    "CallSeparator",
     "arguments_of",
     "check_complete",
     "content_of",

@@ -25,7 +25,14 @@ from agentbook.base.errors import ConfigError, MissingExtra, ModelError
 from agentbook.durable.journal.model_requests import credentials_of
 from agentbook.models.api_keys import MIN_KEY_LENGTH, bare, keys, without_keys
 from agentbook.models.messages import ModelReply, ModelRequest
-from agentbook.models.provider_messages import messages_of, parameters_of, preview_activity, reply_of, text_of
+from agentbook.models.provider_messages import (
+    CallSeparator,
+    messages_of,
+    parameters_of,
+    preview_activity,
+    reply_of,
+    text_of,
+)
 
 _RENAMED = {"google-gla": "google", "google-vertex": "google-cloud"}  # provider names from before pydantic-ai 2
 _IN_THE_EXTRA = ("[anthropic]", "[google]", "[openai]")
@@ -131,12 +138,14 @@ class Client:
                     model_request_parameters=parameters_of(request),
                 ) as answer,
             ):
+                calls = CallSeparator()
                 async for event in answer:
+                    calls.note(event)
                     preview_activity(event)
                     text = text_of(event)
                     if text:
                         yield text
-                response = answer.get()
+                response = calls.separated(answer.get())
             yield reply_of(response, self.name)
 
     def _loop_connections(self) -> Connections:

@@ -31,6 +31,7 @@ from pydantic_ai.messages import (
     ThinkingPart,
     ThinkingPartDelta,
     ToolCallPart,
+    ToolCallPartDelta,
     ToolReturnPart,
     UserPromptPart,
 )
@@ -44,6 +45,7 @@ from agentbook.base.codec import encode
 from agentbook.base.errors import ModelError
 from agentbook.base.usage import usage_of
 from agentbook.durable.calls.call_previews import RequestPreview
+from agentbook.models.chat_completions import StreamedCall, StreamedCalls
 from agentbook.models.messages import (
     PYDANTIC_AI,
     UNKNOWN_CALL,
@@ -77,6 +79,9 @@ _KEPT = (
 """The response fields that a later request may need."""
 
 _CALL_FIELDS = ("tool_name", "args", "tool_call_id")
+
+_MADE_UP_ID = "pyd_ai_"
+"""How an id starts that Pydantic AI has given to a call without one."""
 
 
 def messages_of(request: ModelRequest) -> list[ModelMessage]:
@@ -207,6 +212,53 @@ def text_of(event: ModelResponseStreamEvent) -> str:
             return text
         case _:
             return ""
+
+
+class CallSeparator:
+    """Separates the calls that Pydantic AI has merged, because a server has streamed them with one index."""
+
+    def __init__(self) -> None:
+        self._parts: dict[int, StreamedCalls] = {}
+        self._details: dict[int, dict[str, Any]] = {}
+
+    def note(self, event: ModelResponseStreamEvent) -> None:
+        """Take the next event of a stream."""
+        match event:
+            case PartStartEvent(part=ToolCallPart() as part):
+                self._parts[event.index] = StreamedCalls()
+                self._add(event.index, part, part.tool_name, part.args)
+            case PartDeltaEvent(delta=ToolCallPartDelta() as delta) if event.index in self._parts:
+                self._add(event.index, delta, delta.tool_name_delta, delta.args_delta)
+            case _:
+                pass
+
+    def _add(self, index: int, source: ToolCallPart | ToolCallPartDelta, name: str | None, arguments: object) -> None:
+        id_ = source.tool_call_id or ""
+        if id_.startswith(_MADE_UP_ID):
+            id_ = ""
+        text = arguments if isinstance(arguments, str) else ""  # a server that sends objects sends whole calls
+        call = self._parts[index].add(StreamedCall(index, id_, name or "", text))
+        self._details.setdefault(id(call), {}).update(source.provider_details or {})
+
+    def separated(self, response: ModelResponse) -> ModelResponse:
+        """Return the stream's response with one part for each call."""
+        streamed = [self._parts[index].calls for index in sorted(self._parts)]
+        if len(streamed) != len(response.tool_calls):
+            return response
+        parts: list[ModelResponsePart] = []
+        for part in response.parts:
+            parts += self._split(part, streamed.pop(0)) if isinstance(part, ToolCallPart) else [part]
+        return replace(response, parts=parts)
+
+    def _split(self, merged: ToolCallPart, calls: list[StreamedCall]) -> list[ToolCallPart]:
+        if not isinstance(merged.args, str) or [call.name for call in calls] in ([], [merged.tool_name]):
+            return [merged]
+        parts: list[ToolCallPart] = []
+        for call in calls:
+            details = self._details[id(call)] or None
+            part = ToolCallPart(call.name, call.arguments, provider_name=merged.provider_name, provider_details=details)
+            parts.append(replace(part, tool_call_id=call.id or part.tool_call_id))
+        return parts
 
 
 def preview_activity(event: ModelResponseStreamEvent) -> None:

@@ -22,7 +22,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 
 from agentbook import ModelError
 from agentbook.adapters.api import AgentSession, Scope, stream_proxy
-from agentbook.models.interop import check_complete, on_this_loop, preview_activity, text_of
+from agentbook.models.interop import CallSeparator, check_complete, on_this_loop, preview_activity, text_of
 
 Events = AsyncIterator[ModelResponseStreamEvent]
 
@@ -49,11 +49,12 @@ class Tapped(WrapperModel):
             return await model.request(*args, **kwargs)
 
     async def _read_stream(self, model: Model, *args: Any, **kwargs: Any) -> ModelResponse:
+        calls = CallSeparator()
         async with model.request_stream(*args, **kwargs) as stream:
-            async for _ in self._events(stream, None):
+            async for _ in self._events(stream, calls, None):
                 pass
         try:
-            response = stream.get()
+            response = calls.separated(stream.get())
             check_complete(response, model.model_id)
         except ModelError as error:
             advice = "To request whole replies, pass stream=False to agentbook.PydanticAgent or Durable."
@@ -63,14 +64,17 @@ class Tapped(WrapperModel):
     @asynccontextmanager
     async def request_stream(self, *args: Any, **kwargs: Any) -> AsyncGenerator[StreamedResponse]:
         async with self._connected() as model, model.request_stream(*args, **kwargs) as stream:
-            yield stream_proxy(stream, self._events(stream, _Relay.innermost()))
+            calls = CallSeparator()
+            events = self._events(stream, calls, _Relay.innermost())
+            yield stream_proxy(stream, events, get=lambda: calls.separated(stream.get()))
 
     def _connected(self) -> AbstractAsyncContextManager[Model]:
         """Return the model for use on this loop. The book's loop cannot use connections that a notebook has opened."""
         return on_this_loop(self.wrapped) if self._session.on_book_loop else nullcontext(self.wrapped)
 
-    async def _events(self, stream: StreamedResponse, relay: _Relay | None) -> Events:
+    async def _events(self, stream: StreamedResponse, calls: CallSeparator, relay: _Relay | None) -> Events:
         async for event in stream:
+            calls.note(event)
             preview_activity(event)
             text = text_of(event)
             if text:
