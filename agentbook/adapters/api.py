@@ -100,10 +100,12 @@ from agentbook.durable.journal.redaction import LocalRedactor
 from agentbook.durable.runs.snapshots import BATCH_LABEL
 from agentbook.models import Model, ModelReply, ModelRequest, Sent
 from agentbook.models.api_keys import redact_environment
+from agentbook.models.chat_completions import FAILED_FINISH_REASONS, StreamedCall, StreamedCalls
 from agentbook.models.model import RECORDED
 from agentbook.models.plain_values import as_json
 
 __all__ = [
+    "FAILED_FINISH_REASONS",
     "RECORDED",
     "AdapterCall",
     "AdapterReply",
@@ -130,6 +132,8 @@ __all__ = [
     "Sent",
     "ServerSessions",
     "SessionAgent",
+    "StreamedCall",
+    "StreamedCalls",
     "ToolPolicy",
     "as_json",
     "check_once",

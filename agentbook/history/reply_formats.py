@@ -99,14 +99,16 @@ def parts_in(reply: Any) -> Iterator[Part]:
                 yield from _pydantic_ai(reply["provider"]["response"]["parts"], _string(reply.get("text")))
         case {"parts": list(parts)} | {"response": {"parts": list(parts)}}:
             yield from _pydantic_ai(parts, "")
-        case {"choices": [choice, *_]} | [{"choices": [choice, *_]}, *_]:
+        case {"choices": [choice, *_]}:
             yield from _chat_message(choice.get("message") or choice["delta"])
+        case [{"choices": _}, *_]:
+            yield from _chat_message(_streamed_message(list(reply)))
         case {"output": list(items)} | [*_, {"response": {"output": list(items)}}]:
             for item in items:
                 yield from _responses_item(item)
         case {"content": list(blocks)}:
             yield from _anthropic(blocks)
-        case [{"type": "message_start"}, *events]:
+        case [{"type": "message_start" | "ping"}, *events]:
             yield from _anthropic(_anthropic_blocks(events))
         case {"candidates": _}:
             yield from _gemini([reply])
@@ -180,6 +182,19 @@ def _chat_message(message: Json) -> Iterator[Part]:
     yield _annotated(content, [note.get("url_citation") or note for note in message.get("annotations") or ()])
 
 
+def _streamed_message(events: list[Json]) -> Json:
+    """Assemble what `_chat_message` reads of a stream's first choice."""
+    deltas = []
+    for event in events:
+        deltas += [choice.get("delta") or {} for choice in event.get("choices") or () if not choice.get("index")]
+    message: Json = {}
+    for name in ("content", "reasoning_content", "reasoning", "thinking"):
+        message[name] = "".join(_string(delta.get(name)) for delta in deltas)
+    for name in ("reasoning_details", "annotations"):
+        message[name] = [item for delta in deltas for item in delta.get(name) or ()]
+    return message
+
+
 def _annotated(content: str, annotations: list[Json]) -> Text:
     cited = []
     for note in annotations:
@@ -233,8 +248,9 @@ def _anthropic(blocks: list[Json]) -> Iterator[Part]:
 
 
 def _anthropic_blocks(events: list[Json]) -> list[Json]:
-    """Assemble the blocks of a stream. The pieces of each text were joined before it was stored."""
+    """Assemble the blocks of a stream."""
     blocks = {}
+    inputs = {}
     for event in events:
         match event:
             case {"content_block": block, "index": index}:
@@ -242,7 +258,8 @@ def _anthropic_blocks(events: list[Json]) -> list[Json]:
             case {"delta": {"citation": citation}, "index": index}:
                 blocks[index]["citations"] = [*(blocks[index].get("citations") or ()), citation]
             case {"delta": {"partial_json": arguments}, "index": index} if arguments:
-                blocks[index]["input"] = arguments
+                inputs[index] = inputs.get(index, "") + arguments
+                blocks[index]["input"] = inputs[index]
             case {"delta": {"type": "text_delta" | "thinking_delta" as kind} as delta, "index": index}:
                 field = kind.removesuffix("_delta")
                 blocks[index][field] += delta[field]

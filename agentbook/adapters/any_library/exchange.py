@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from agentbook import OutcomeUnknown
 from agentbook.adapters.any_library.context import OpenBlock, current_block
 from agentbook.adapters.any_library.formats import UNREADABLE
 from agentbook.adapters.any_library.matching import Outgoing, RequestFailed, RequestLeft
@@ -159,17 +160,25 @@ class Exchange:
                 reader = self.outgoing.request.reader_for(response, set())
                 if reader is not None:
                     reader.feed(content)
-                self.accept(response, reader)
-                return None
+                return self.accept(response, reader)
         self._note_credentials(response)
         text = with_joined_secrets(content.decode(errors="replace"), self._redactor.text)
         return RequestFailed(f"HTTP {response.status}: {text}", response.status, text)
 
-    def accept(self, response: HttpResponse, reader: EventReader | None) -> None:
-        """Make a successful response the step's result. Raises one of `UNREADABLE`."""
+    def accept(self, response: HttpResponse, reader: EventReader | None) -> RequestFailed | None:
+        """Make a 2xx response the step's result, or return the failure that it reports. Raises one of `UNREADABLE`."""
+        request = self.outgoing.request
         events = reader.finished() if reader else None
         self._note_credentials(response)
-        self.step.result = self.outgoing.request.reply(response, events, self._redactor.text)
+        reason = reader.failure if reader else request.failure(response)
+        if reason is None:
+            self.step.result = request.reply(response, events, self._redactor.text)
+            return None
+        payload = request.payload(response, events, self._redactor.text)
+        failure = RequestFailed(f"The reply reports a failure: {reason}", response.status, payload=payload)
+        if request.has_remote_effects:
+            failure.__context__ = OutcomeUnknown("the provider may have called remote tools before it failed")
+        return failure
 
     def _note_credentials(self, response: HttpResponse) -> None:
         """Learn the credentials in a reply. It may echo an earlier request, which this block has never seen."""
@@ -193,6 +202,8 @@ class Exchange:
         recorded = self.step.result
         if not isinstance(recorded, RequestFailed):
             return self.call.replayed(self.outgoing.request.response(recorded.payload))
+        if recorded.payload is not None:
+            return self.call.replayed(self.outgoing.request.response(recorded.payload))
         if recorded.status is None:
             name, _, message = str(recorded).partition(": ")
             raise self.call.error(name, message)
@@ -212,29 +223,31 @@ class StreamRelay:
 
     def relay(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
         try:
-            for chunk in chunks:
-                yield self._feed(chunk)
-                if self._reader.is_complete:
-                    break
-            self._settle()
+            with self._until_broken():
+                for chunk in chunks:
+                    yield self._feed(chunk)
+                    if self._reader.is_complete:
+                        break
+            failure = self._settle()
         except Exception as error:
             self.abandon(error)
             raise
-        self._block.advance(self._exchange.step)
+        self._block.advance(self._exchange.step, failure)
         yield self._reader.held
         yield from chunks  # a connection is reused only if its response was read to the end
 
     async def async_relay(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         try:
-            async for chunk in chunks:
-                yield self._feed(chunk)
-                if self._reader.is_complete:
-                    break
-            self._settle()
+            with self._until_broken():
+                async for chunk in chunks:
+                    yield self._feed(chunk)
+                    if self._reader.is_complete:
+                        break
+            failure = self._settle()
         except Exception as error:
             await self.async_abandon(error)
             raise
-        await self._block.async_advance(self._exchange.step)
+        await self._block.async_advance(self._exchange.step, failure)
         yield self._reader.held
         async for chunk in chunks:
             yield chunk
@@ -250,6 +263,15 @@ class StreamRelay:
         if failure is not None:
             await self._block.async_advance(self._exchange.step, failure)
 
+    @contextmanager
+    def _until_broken(self) -> Generator[None]:
+        """End a stream whose connection breaks after it has reported a failure. That report says more."""
+        try:
+            yield
+        except Exception:
+            if self._reader.failure is None:
+                raise
+
     def _feed(self, chunk: bytes) -> bytes:
         released, pieces = self._reader.feed(chunk)
         if not self._block.is_closed:
@@ -257,13 +279,14 @@ class StreamRelay:
                 self._exchange.outgoing.stream(*piece)
         return released
 
-    def _settle(self) -> None:
+    def _settle(self) -> RequestFailed | None:
         response = self._head._replace(content=bytes(self._reader.received))
         try:
-            self._exchange.accept(response, self._reader)
+            failure = self._exchange.accept(response, self._reader)
         except UNREADABLE as error:  # the caller must not act on a reply that no replay has
             raise self._exchange.call.error("", f"Incomplete reply: {error}") from error
         self._is_settled = True
+        return failure
 
     def _failure(self, error: Exception | None) -> RequestFailed | None:
         if self._is_settled or self._block.is_closed:

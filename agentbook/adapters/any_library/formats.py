@@ -1,7 +1,6 @@
 """The conversation formats of model providers: OpenAI's two, Anthropic's, Gemini's and Ollama's two. Pure.
 
-A format reads a request and a reply into the library-neutral form that views use. A streamed reply is stored as its
-events. Where each token is an event, the pieces of a text are joined, because they would take 50 times the space.
+A format reads a request and a reply into the library-neutral form that views use.
 """
 
 # pyright: basic, reportPrivateUsage=true
@@ -11,11 +10,14 @@ from __future__ import annotations
 import json
 import re
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
 from pydantic.alias_generators import to_snake
+
+from agentbook.adapters.api import FAILED_FINISH_REASONS, StreamedCall, StreamedCalls
 
 Json = dict[str, Any]
 ProviderTool = tuple[str, object]
@@ -71,6 +73,10 @@ class WireFormat(ABC):
     def read(self, reply: Json) -> tuple[Json, dict[str, int]]:
         """Return a complete reply as a neutral message, and its token counts."""
 
+    def failure(self, reply: Json) -> str | None:
+        """Return the failure that a reply reports, if it was not streamed."""
+        return failure_in(reply)
+
     @abstractmethod
     def text_piece(self, event: Json) -> str:
         """Return the part of the answer's text that a stream event carries."""
@@ -95,16 +101,17 @@ class WireFormat(ABC):
         """Return True if no event can follow this one."""
         return False
 
-    def join(self, events: list[Json]) -> list[Json]:
-        """Return the equivalent events that are stored."""
-        return events
-
     @abstractmethod
     def assemble(self, events: list[Json]) -> Json:
-        """Return the reply that joined events amount to, as far as `read` needs it."""
+        """Return the reply that the events of a stream amount to, as far as `read` needs it."""
 
     def as_stream(self, events: list[Json]) -> str:
-        return "".join(f"event: {event['type']}\ndata: {json.dumps(event)}\n\n" for event in events)
+        lines = []
+        for event in events:
+            if "type" in event:  # a proxy's error has none
+                lines.append(f"event: {event['type']}\n")
+            lines.append(f"data: {json.dumps(event)}\n\n")
+        return "".join(lines)
 
 
 class ChatCompletionsFormat(WireFormat):
@@ -146,46 +153,34 @@ class ChatCompletionsFormat(WireFormat):
     def is_final(self, event: Json) -> bool:
         return any(choice.get("finish_reason") for choice in event.get("choices") or ())
 
-    def join(self, events: list[Json]) -> list[Json]:
-        whole: Json = {}
-        for event in events:
-            _accumulate(whole, event, is_delta=False)
-        usage = whole.pop("usage", None)
-        if not usage:
-            return [whole]
-        return [whole, {**whole, "choices": [], "usage": usage}]
-
     def assemble(self, events: list[Json]) -> Json:
-        return {**events[-1], "choices": [{"message": choice["delta"]} for choice in events[0]["choices"]]}
+        reply = {}
+        deltas = []
+        for event in events:
+            reply |= {name: value for name, value in event.items() if value}
+            deltas += [choice.get("delta") or {} for choice in event.get("choices") or () if not choice.get("index")]
+        if not deltas:
+            raise ValueError("the stream has no choice")
+        message: Json = {"tool_calls": self._assemble_calls(deltas)}
+        for name in ("content", "refusal"):
+            message[name] = "".join(text_of(delta.get(name)) for delta in deltas)
+        return {**reply, "choices": [{"message": message}]}
+
+    def _assemble_calls(self, deltas: list[Json]) -> list[Json]:
+        streamed = StreamedCalls()
+        for delta in deltas:
+            for call in delta.get("tool_calls") or ():
+                tool = call.get("function") or call.get("custom") or {}
+                arguments = tool.get("arguments") or tool.get("input") or ""
+                if not isinstance(arguments, str):
+                    arguments = json.dumps(arguments)
+                streamed.add(StreamedCall(call.get("index"), call.get("id") or "", tool.get("name") or "", arguments))
+        return [
+            {"id": call.id, "function": {"name": call.name, "arguments": call.arguments}} for call in streamed.calls
+        ]
 
     def as_stream(self, events: list[Json]) -> str:
         return "".join(f"data: {data}\n\n" for data in (*map(json.dumps, events), "[DONE]"))
-
-
-def _accumulate(whole: Json, chunk: Json, *, is_delta: bool) -> None:
-    """Add a chunk of a reply to the earlier ones. Within a delta, strings are pieces of one text."""
-    for name, value in chunk.items():
-        before = whole.get(name)
-        if before is None:
-            whole[name] = value
-        elif isinstance(value, dict):
-            _accumulate(before, value, is_delta=is_delta or name == "delta")
-        elif isinstance(value, list):
-            for item in value:
-                _accumulate_item(before, item, is_delta=is_delta)
-        elif is_delta and isinstance(value, str) and name not in ("role", "id", "type", "name", "format"):
-            whole[name] = before + value
-        else:
-            whole[name] = value or before
-
-
-def _accumulate_item(items: list[Any], item: Any, *, is_delta: bool) -> None:
-    if isinstance(item, dict) and item.get("index") is not None:
-        for known in items:
-            if known.get("index") == item["index"]:
-                _accumulate(known, item, is_delta=is_delta)
-                return
-    items.append(item)
 
 
 class ResponsesFormat(WireFormat):
@@ -211,8 +206,6 @@ class ResponsesFormat(WireFormat):
             yield _assistant(None, [])
 
     def read(self, reply: Json) -> tuple[Json, dict[str, int]]:
-        if reply.get("error"):
-            raise ValueError(reply["error"])
         usage = reply.get("usage") or {}
         cached = (usage.get("input_tokens_details") or {}).get("cached_tokens")
         own = []
@@ -249,19 +242,6 @@ class ResponsesFormat(WireFormat):
 
     def is_last(self, event: Json) -> bool:
         return self.is_final(event)
-
-    def join(self, events: list[Json]) -> list[Json]:
-        joined = []
-        first = {}
-        for event in events:
-            if isinstance(event.get("delta"), str) and not event["type"].endswith("audio.delta"):
-                place = tuple(event.get(name) for name in ("type", "output_index", "content_index", "summary_index"))
-                if place in first:
-                    first[place]["delta"] += event["delta"]
-                    continue
-                first[place] = event
-            joined.append(event)
-        return joined
 
     def assemble(self, events: list[Json]) -> Json:
         return next(event["response"] for event in events if self.is_final(event))
@@ -327,42 +307,28 @@ class MessagesFormat(WireFormat):
     def is_last(self, event: Json) -> bool:
         return event.get("type") == "message_stop"
 
-    def join(self, events: list[Json]) -> list[Json]:
-        joined = []
-        first = {}
-        for event in events:
-            delta = self._delta(event)
-            field = next((name for name in ("text", "thinking", "partial_json") if name in delta), None)
-            place = event.get("index"), field
-            if field and place in first:
-                first[place][field] += delta[field]
-            elif event["type"] != "ping":
-                first[place] = delta
-                joined.append(event)
-        return joined
-
     def assemble(self, events: list[Json]) -> Json:
-        reply = dict(events[0]["message"])
+        reply = dict(next(event["message"] for event in events if event["type"] == "message_start"))
         blocks = {}
+        arguments = defaultdict(str)
         for event in events:
             delta = self._delta(event)
             if event["type"] == "content_block_start":
                 blocks[event["index"]] = dict(event["content_block"])
             elif delta.get("partial_json"):
-                blocks[event["index"]]["input"] = delta["partial_json"]
+                arguments[event["index"]] += delta["partial_json"]
             elif delta.get("text"):
                 blocks[event["index"]]["text"] += delta["text"]
             elif event["type"] == "message_delta":
                 counted = {name: count for name, count in (event.get("usage") or {}).items() if count is not None}
                 reply["usage"] = {**(reply.get("usage") or {}), **counted}
+        for index, text in arguments.items():
+            blocks[index]["input"] = text
         return {**reply, "content": list(blocks.values())}
 
 
 class GeminiFormat(WireFormat):
-    """Its events are not joined: Google's client copies each one into the next request, as a message of its own.
-
-    The ids of calls are not read, because they are optional, and clients drop them.
-    """
+    """The ids of calls are not read, because they are optional, and clients drop them."""
 
     path = ":(streamG|g)enerateContent"
     history = "contents"
@@ -441,8 +407,6 @@ class GeminiFormat(WireFormat):
         return next(self.messages({**self._content(reply), "role": "model"}))
 
     def read(self, reply: Json) -> tuple[Json, dict[str, int]]:
-        if reply.get("error"):
-            raise ValueError(reply["error"])
         usage = reply.get("usageMetadata") or {}
         if "promptTokenCount" not in usage:
             return self._message(reply), {}
@@ -526,12 +490,13 @@ class OllamaChatFormat(WireFormat):
         return next(self.messages({**message, "role": "assistant"}))
 
     def read(self, reply: Json) -> tuple[Json, dict[str, int]]:
-        if reply.get("error"):
-            raise ValueError(reply["error"])
         return self._message(reply), _tokens(reply.get("prompt_eval_count"), reply.get("eval_count"))
 
     def text_piece(self, event: Json) -> str:
         return self._message(event)["text"] or ""
+
+    def failure(self, reply: Json) -> str | None:
+        return "the model stopped before it was done" if reply.get("done") is False else failure_in(reply)
 
     def reasoning_piece(self, event: Json) -> str:
         return text_of(self._texts(event).get("thinking"))
@@ -545,25 +510,8 @@ class OllamaChatFormat(WireFormat):
     def is_last(self, event: Json) -> bool:
         return self.is_final(event)
 
-    def join(self, events: list[Json]) -> list[Json]:
-        """Join only pieces of the same text: loops expect an event to hold thinking, content or calls."""
-        joined = events[:1]
-        for event in events[1:]:
-            field = self._only_text(event)
-            if field and field == self._only_text(joined[-1]):
-                self._texts(joined[-1])[field] += self._texts(event)[field]
-            else:
-                joined.append(event)
-        return joined
-
     def _texts(self, event: Json) -> Json:
         return event.get("message", event)
-
-    def _only_text(self, event: Json) -> str | None:
-        if self.is_final(event) or self.started_calls(event) or event.get("logprobs"):
-            return None
-        fields = [name for name in ("thinking", "content", "response") if self._texts(event).get(name)]
-        return fields[0] if len(fields) == 1 else None
 
     def assemble(self, events: list[Json]) -> Json:
         text = "".join(map(self.text_piece, events))
@@ -598,6 +546,24 @@ _FORMATS = (
 def format_at(path: str) -> WireFormat | None:
     """Return the format of the API at a URL's path."""
     return next((format_ for format_ in _FORMATS if re.search(f"({format_.path})$", path)), None)
+
+
+def failure_in(reply: Json) -> str | None:
+    """Return the failure that a reply or an event reports about itself, in any format, although its status is 200."""
+    for part in (reply, reply.get("response"), *_as_list(reply.get("choices")), *_as_list(reply.get("candidates"))):
+        if not isinstance(part, dict):
+            continue
+        error = part.get("error")
+        if isinstance(error, dict) and not any(error.values()):  # some servers fill every field of their schema
+            error = None
+        if error:
+            return json.dumps(error, ensure_ascii=False)
+        if "error" in (part.get("type"), part.get("object")) or part.get("status") == "failed":
+            return str(part.get("message") or "no reason was given")
+        reason = str(part.get("finish_reason") or part.get("finishReason"))
+        if reason.lower() in FAILED_FINISH_REASONS:
+            return f"its finish reason is {reason}"
+    return None
 
 
 def text_of(content: Any) -> str:

@@ -207,4 +207,4 @@ def _resource(http: HttpRequest, identity: object) -> OpaqueRequest | None:
     if route is None or not http.is_from_provider_client:
         return None
     shown = {"route": f"{http.method} {http.path[route.start() :]}", "digest": digest(identity)[:16]}
-    return OpaqueRequest(route[1], shown, [], is_auxiliary=True)
+    return OpaqueRequest(route[1], shown, [], is_auxiliary=True, is_resource=True)

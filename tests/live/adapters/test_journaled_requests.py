@@ -209,10 +209,11 @@ def test_a_stream_arrives_live_and_is_replayed_only_if_it_was_whole(book, provid
     for _ in range(2):
         with pytest.raises(HTTP_ERRORS), journaled("r"):
             post(*request)
+    replies = []
     for _ in range(2):
         with journaled("r"):
-            lines = post(*request)
-    assert (FINAL in lines[0], len(provider.asked)) == (True, 4)
+            replies.append(post(*request))
+    assert (replies[1], len(provider.asked)) == (replies[0], 4)
 
 
 @pytest.mark.parametrize("is_down", [False, True])
