@@ -102,7 +102,7 @@ from agentbook.models import Model, ModelReply, ModelRequest, Sent
 from agentbook.models.api_keys import redact_environment
 from agentbook.models.chat_completions import FAILED_FINISH_REASONS, StreamedCall, StreamedCalls
 from agentbook.models.model import RECORDED
-from agentbook.models.plain_values import as_json
+from agentbook.models.plain_values import as_json, as_prompt
 
 __all__ = [
     "FAILED_FINISH_REASONS",
@@ -136,6 +136,7 @@ __all__ = [
     "StreamedCalls",
     "ToolPolicy",
     "as_json",
+    "as_prompt",
     "check_once",
     "check_run_id",
     "check_state",
@@ -702,6 +703,10 @@ class AgentSession:
         if self._parent is not None or self._run.services.prefix:
             return []
         return await self._requests.inputs(turn, modes)
+
+    def placed_inputs(self) -> list[tuple[int, object]]:
+        """Return all the messages that `inputs` has placed, also in earlier executions, each after its turn."""
+        return self._requests.placed_inputs()
 
     async def reject_reply(self, error: Exception) -> None:
         """Report that the latest reply made the loop fail, so that a retry requests a new reply.

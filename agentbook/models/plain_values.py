@@ -224,6 +224,11 @@ def as_text(value: object) -> str:
     return value if isinstance(value, str) else to_json(value).decode()
 
 
+def as_prompt(value: object) -> str:
+    """Return any value as text for a model, with a placeholder for each picture."""
+    return as_text(without_images(readable(value), []))
+
+
 def without_images(value: object, images: list[Image]) -> object:
     """Replace the images in a `readable` value with placeholders, and append them to `images`."""
     match value:

@@ -157,7 +157,7 @@ def test_steer_is_read_by_the_next_model_call(talk):
     assert ask(talk, comm, **message)["type"] == "done"
     (queued,) = until_chat(talk, comm, lambda now: now["queue"])["queue"]
     assert (queued["text"], queued["open"]) == ("be brief", True)
-    assert queued["delivery"] == "queued · will be read at the next turn, after this turn's tool calls"
+    assert queued["delivery"] == "queued · will be read at the next turn · calls that the model has requested still run"
     talk.open_gate("steered")
     ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
     assert ended["queue"][0]["delivery"] == "read"

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import functools
 import inspect
 from collections.abc import Callable
@@ -49,7 +50,7 @@ async def _middleware(request: Any, handler: Callable[[Any], Any]) -> Any:
     if block is None:
         return await handler(request)
     http = HttpRequest(request.method, str(request.url), request.headers, await _content_of(request))
-    return await exchange.async_send(block, http, AiohttpCall(request, functools.partial(handler, request)))
+    return await exchange.async_send(block, http, AiohttpCall(request, handler))
 
 
 async def _content_of(request: Any) -> bytes | None:
@@ -62,6 +63,15 @@ async def _content_of(request: Any) -> bytes | None:
 
 
 class AiohttpCall(HttpCall):
+    async def with_content(self, content: bytes) -> Any:
+        request = copy.copy(self.request)
+        request.headers = request.headers.copy()
+        await request.update_body(content)
+        return request
+
+    async def send(self, content: bytes | None = None) -> Any:
+        return await self._send(self.request if content is None else await self.with_content(content))
+
     def head(self, live: Any) -> HttpResponse:
         return HttpResponse(live.status, live.headers)
 

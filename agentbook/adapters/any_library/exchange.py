@@ -15,6 +15,7 @@ from agentbook.adapters.any_library.context import OpenBlock, current_block
 from agentbook.adapters.any_library.formats import UNREADABLE
 from agentbook.adapters.any_library.matching import Outgoing, RequestFailed, RequestLeft
 from agentbook.adapters.any_library.offered_tools import journaled_names
+from agentbook.adapters.any_library.places import with_insertions
 from agentbook.adapters.any_library.routes import HttpRequest, read_request
 from agentbook.adapters.any_library.streams import EventReader, join_secrets, json_in, with_joined_secrets
 from agentbook.adapters.any_library.wire import HttpResponse
@@ -24,13 +25,21 @@ from agentbook.adapters.api import CredentialFinder
 class HttpCall(ABC):
     """One request in the types of its library. For an async library, `send` and `read` return awaitables.
 
-    Attributes:
-        send: sends the request, and returns the library's response, which the methods receive as `live`.
+    Args:
+        send: sends a request, and returns the library's response, which the methods receive as `live`.
     """
 
-    def __init__(self, request: Any, send: Callable[[], Any]) -> None:
+    def __init__(self, request: Any, send: Callable[[Any], Any]) -> None:
         self.request = request
-        self.send = send
+        self._send = send
+
+    def send(self, content: bytes | None = None) -> Any:
+        """Send the request, with another body if there is `content`. The caller's own request must not change."""
+        return self._send(self.request if content is None else self.with_content(content))
+
+    @abstractmethod
+    def with_content(self, content: bytes) -> Any:
+        """Return a copy of the request with another body."""
 
     def head(self, live: Any) -> HttpResponse:
         """Return a response's status and headers."""
@@ -57,6 +66,15 @@ class HttpCall(ABC):
         """Return the library's error of this class name, or else its error for a broken response."""
 
 
+def sending(
+    send: Callable[..., Any], args: tuple[Any, ...], options: dict[str, Any]
+) -> tuple[Any, Callable[[Any], Any]]:
+    """Return the request among a hook's arguments, and a function that sends any request with the other arguments."""
+    if "request" in options:
+        return options["request"], lambda request: send(*args, **{**options, "request": request})
+    return args[-1], lambda request: send(*args[:-1], request, **options)
+
+
 def send(block: OpenBlock, http: HttpRequest, call: HttpCall) -> Any:
     """Return the recorded response to a request, or send the request."""
     exchange = _exchange_for(block, http, call)
@@ -67,7 +85,7 @@ def send(block: OpenBlock, http: HttpRequest, call: HttpCall) -> Any:
     while block.advance(exchange.step, failure):
         try:
             with _outside_of_block():
-                live = call.send()
+                live = call.send(exchange.completed_body())
             relay = exchange.relay_for(live)
             if relay is not None:
                 return call.relayed(live, relay)
@@ -88,7 +106,7 @@ async def async_send(block: OpenBlock, http: HttpRequest, call: HttpCall) -> Any
     while await block.async_advance(exchange.step, failure):
         try:
             with _outside_of_block():
-                live = await call.send()
+                live = await call.send(exchange.completed_body())
             relay = exchange.relay_for(live)
             if relay is not None:
                 return call.relayed(live, relay)
@@ -138,9 +156,19 @@ class Exchange:
         self.block = block
         self.outgoing = outgoing
         self.call = call
+        self._content = http.content
         self._redactor = block.journal.session.redactor
         self._is_download = http.path.endswith(("/content", ":download"))
         self.step = block.step(block.resources.request, http.method, outgoing)
+
+    def completed_body(self) -> bytes | None:
+        """Return the body with the messages that the library lacks; None if there are none."""
+        if not self.outgoing.insertions:
+            return None
+        format_ = self.outgoing.request.format
+        body = json.loads(self._content or b"")  # the journal's copy lacks the credentials
+        body[format_.history] = with_insertions(format_.items(body), self.outgoing.insertions)
+        return json.dumps(body).encode()
 
     def relay_for(self, live: Any) -> StreamRelay | None:
         """Return a relay if a response is a stream that its caller reads as it arrives."""

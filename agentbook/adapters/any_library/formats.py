@@ -35,6 +35,7 @@ class WireFormat(ABC):
     Attributes:
         path: a pattern for the end of its URL's path.
         history: the request's field that holds the messages.
+        takes_messages: False if that field is one text, to which no message can be added.
         instructions: the request's fields that hold the instructions, unless they are a message.
         stream_type: the media type of a streamed reply.
         is_priced: False if the price list's entry for a model's name would be that of another provider.
@@ -42,13 +43,34 @@ class WireFormat(ABC):
 
     path: str
     history = "messages"
+    takes_messages = True
     instructions: tuple[str, ...] = ()
     stream_type = EVENT_STREAM
     is_priced = True
 
+    @property
+    def name(self) -> str:
+        return type(self).__name__.removesuffix("Format")
+
     def items(self, body: Json) -> list[Json]:
         """Return the history of a request."""
         return body[self.history]
+
+    def item(self, role: str, text: str) -> Json:
+        """Return a message of the ``user`` or the ``assistant`` for a history."""
+        return {"role": role, "content": text}
+
+    def as_history(self, item: Json) -> Json | None:
+        """Return an item as a later answer may send it, or None if nothing is left of it.
+
+        Anthropic limits the cache markers of a request, and ties thinking to the exact messages before it.
+        """
+        content = item.get("content")
+        if not isinstance(content, list) or not content:
+            return item
+        kept = [part for part in content if part.get("type") not in ("thinking", "redacted_thinking")]
+        kept = [{name: value for name, value in part.items() if name != "cache_control"} for part in kept]
+        return {**item, "content": kept} if kept else None
 
     def instruction_text(self, value: Any) -> str:
         return text_of(value)
@@ -337,6 +359,9 @@ class GeminiFormat(WireFormat):
     def items(self, body: Json) -> list[Json]:
         return _as_list(body["contents"])
 
+    def item(self, role: str, text: str) -> Json:
+        return {"role": "user" if role == "user" else "model", "parts": [{"text": text}]}
+
     def instruction_text(self, value: Any) -> str:
         return text_of(_as_list(value.get("parts")))
 
@@ -527,6 +552,7 @@ class OllamaChatFormat(WireFormat):
 class OllamaGenerateFormat(OllamaChatFormat):
     path = "/api/generate"
     history = "prompt"
+    takes_messages = False
     instructions = ("system",)
 
     def items(self, body: Json) -> list[Json]:
@@ -564,6 +590,10 @@ def failure_in(reply: Json) -> str | None:
         if reason.lower() in FAILED_FINISH_REASONS:
             return f"its finish reason is {reason}"
     return None
+
+
+def format_named(name: str) -> WireFormat:
+    return next(format_ for format_ in _FORMATS if format_.name == name)
 
 
 def text_of(content: Any) -> str:

@@ -26,10 +26,10 @@ def journaling(send: Callable[..., Any]) -> Callable[..., Any]:
         block = block_for_request()
         if block is None:
             return send(*args, **options)
-        request = options.get("request") or args[-1]
+        request, sends = exchange.sending(send, args, options)
         if needs_content(request.url.path, request.headers):
             request.read()
-        call = HttpxCall(request, functools.partial(send, *args, **options))
+        call = HttpxCall(request, sends)
         return exchange.send(block, call.described(), call)
 
     @functools.wraps(send)
@@ -37,10 +37,10 @@ def journaling(send: Callable[..., Any]) -> Callable[..., Any]:
         block = block_for_request()
         if block is None:
             return await send(*args, **options)
-        request = options.get("request") or args[-1]
+        request, sends = exchange.sending(send, args, options)
         if needs_content(request.url.path, request.headers):
             await request.aread()
-        call = AsyncHttpxCall(request, functools.partial(send, *args, **options))
+        call = AsyncHttpxCall(request, sends)
         return await exchange.async_send(block, call.described(), call)
 
     return async_hook if iscoroutinefunction(send) else hook
@@ -58,6 +58,15 @@ class HttpxCall(HttpCall):
         except self._library.RequestNotRead:
             content = None
         return HttpRequest(request.method, str(request.url), request.headers, content)
+
+    def with_content(self, content: bytes) -> Any:
+        request = self.request
+        headers = request.headers.copy()
+        for name in ("content-length", "transfer-encoding"):
+            headers.pop(name, None)
+        return self._library.Request(
+            request.method, request.url, headers=headers, content=content, extensions=request.extensions
+        )
 
     def is_unread(self, live: Any) -> bool:
         return not live.is_closed

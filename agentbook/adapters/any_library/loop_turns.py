@@ -20,12 +20,14 @@ class RequestSummary(TypedDict):
         answers: the turn whose tool calls it answers.
         conversation: its `WireRequest.conversation`.
         length: the number of items in its history; 0 for a request that is no conversation, such as an upload.
+        takes_messages: whether a steer could be added to it, for views. None for an auxiliary request.
     """
 
     key: str
     answers: int | None
     conversation: str
     length: int
+    takes_messages: bool | None
 
 
 @dataclass(eq=False)

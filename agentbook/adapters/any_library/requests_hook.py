@@ -27,9 +27,9 @@ def journaling(send: Callable[..., Any]) -> Callable[..., Any]:
         block = block_for_request()
         if block is None:
             return send(*args, **options)
-        request = options.get("request") or args[-1]
+        request, sends = exchange.sending(send, args, options)
         http = HttpRequest(request.method, request.url, request.headers, _content_of(request.body or b""))
-        return exchange.send(block, http, RequestsCall(request, functools.partial(send, *args, **options)))
+        return exchange.send(block, http, RequestsCall(request, sends))
 
     return hook
 
@@ -41,6 +41,11 @@ def _content_of(body: object) -> bytes | None:
 
 
 class RequestsCall(HttpCall):
+    def with_content(self, content: bytes) -> Any:
+        request = self.request.copy()
+        request.prepare_body(content, None)
+        return request
+
     def is_unread(self, live: Any) -> bool:
         return not live._content_consumed
 

@@ -145,7 +145,16 @@ class ModelRequests:
         name = f"{self._names.scope}model-{turn}"
         if turn > self.last_recorded:
             await self._steps.on_run_loop(self._place_inputs, name, modes)
-        return [codec.decode(message.content) for message in self._run.facts.placed if message.before == name]
+        return [content for before, content in self.placed_inputs() if before == turn]
+
+    def placed_inputs(self) -> list[tuple[int, object]]:
+        """Return the turn and the content of each message that is placed before a request, in their order."""
+        placed: list[tuple[int, object]] = []
+        for message in self._run.facts.placed:
+            turn = (message.before or "").removeprefix(f"{self._names.scope}model-")
+            if turn.isdigit():
+                placed.append((int(turn), codec.decode(message.content)))
+        return placed
 
     async def _place_inputs(self, name: str, modes: Sequence[str]) -> None:
         services = self._run.services

@@ -119,7 +119,29 @@ def chat_of(
     finished_at = _finished_at(timeline)
     is_finished = not asks and frame.tone != "busy" and (not entries or entries[-1].seq <= finished_at)
     frame = replace(frame, is_finished=is_finished)
-    return Chat(timeline.head, entries, tuple(inputs), tuple(asks), _box(facts, asks), frame, finished_at=finished_at)
+    box = _box(facts, asks)
+    if box.mode == "steer" and not _takes_steers(history):
+        box = replace(box, mode="follow_up", hint=words.BOX_WITHOUT_STEERS)
+        inputs = [_after_answer(message) for message in inputs]
+    return Chat(timeline.head, entries, tuple(inputs), tuple(asks), box, frame, finished_at=finished_at)
+
+
+def _takes_steers(history: History) -> bool:
+    """Return False if another library's loop has only made model requests to which no message can be added."""
+    requests: list[object] = []
+    for event in history.events:
+        if event.hidden and event.name.rpartition("/")[2].startswith(SENT) and isinstance(event.value, dict):
+            requests.append(event.value.get("takes_messages"))
+            if requests[-1] is True:
+                return True
+        elif event.of == "model" and not requests:  # an agent whose requests are not journaled at the HTTP client
+            return True
+    return False not in requests
+
+
+def _after_answer(message: InputStatus) -> InputStatus:
+    is_queued_steer = message.mode == "steer" and message.open
+    return replace(message, delivery=words.QUEUED["follow_up"]) if is_queued_steer else message
 
 
 def _finished_at(timeline: Timeline) -> int:
@@ -145,7 +167,7 @@ def _copied_calls(history: History) -> str:
 
 
 def _is_block(history: History) -> bool:
-    """Return True for the run of a `journaled` block, whose loop cannot read messages."""
+    """Return True for the run of a `journaled` block, whose busy cell would keep a message from being sent."""
     before_first_reply = takewhile(lambda event: event.of != "model", history.events)
     return any(event.hidden and event.name.startswith(SENT) for event in before_first_reply)
 
