@@ -3,8 +3,7 @@
 Each reply is journaled with the usage that its model reported, under the provider's own key names. Only this module
 interprets those keys: for budgets (`Spent`), and for `run.costs()` and the record table (`read_usage`).
 
-`usage_of` prefers the cost that the provider reports. Otherwise it uses the price list in genai-prices, which is
-installed with pydantic-ai. If the model is not listed, the reply has token counts but no `cost`. A custom model can
+prices.py counts and prices a provider's reply. If its price is unknown, a reply has no `cost`. A custom model can
 report its own: ``ModelReply(…, usage={"input_tokens": 12, "output_tokens": 3, "cost": 0.001})``.
 """
 
@@ -12,38 +11,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from pydantic import BaseModel, ConfigDict, JsonValue
-
-if TYPE_CHECKING:
-    from pydantic_ai.messages import ModelResponse
 
 _INPUT_TOKENS = ("input_tokens", "prompt_tokens")
 _OUTPUT_TOKENS = ("output_tokens", "completion_tokens")
 _TOTAL_TOKENS = "total_tokens"
-# Subtotals of the input and output tokens, kept if the provider reports them.
-_DETAILS = ("cache_read_tokens", "cache_write_tokens", "output_reasoning_tokens")
 
 AUXILIARY = "auxiliary"
 """Marks the usage of a request that is no model call, such as embeddings. Only what it reports is counted."""
-
-
-def usage_of(response: ModelResponse) -> dict[str, JsonValue]:
-    """Return a response's token counts, and its cost in US dollars if known."""
-    counted = response.usage
-    used: dict[str, JsonValue] = {"input_tokens": counted.input_tokens, "output_tokens": counted.output_tokens}
-    for name in _DETAILS:
-        amount = getattr(counted, name, 0)
-        if amount:
-            used[name] = amount
-    cost = counted.cost
-    if cost is None:
-        try:
-            cost = response.cost().total_price
-        except (LookupError, ValueError):
-            return used  # the model is not in the price list
-    return {**used, "cost": float(cost)}
 
 
 @dataclass(frozen=True, slots=True)

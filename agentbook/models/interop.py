@@ -3,9 +3,10 @@
 Importing this module needs the ``models`` extra.
 """
 
-from agentbook.base.usage import usage_of
+from agentbook.base.prices import usage_of
 from agentbook.models.context_window import MAX_RESULT_CHARACTERS, truncated
 from agentbook.models.messages import arguments_of
+from agentbook.models.metering import Meter
 from agentbook.models.plain_values import readable
 from agentbook.models.provider_client import on_this_loop, secrets_of
 from agentbook.models.provider_messages import (
@@ -23,6 +24,7 @@ from agentbook.models.provider_messages import (
 __all__ = [
     "MAX_RESULT_CHARACTERS",
     "CallSeparator",
+    "Meter",
     "arguments_of",
     "check_complete",
     "content_of",

@@ -7,7 +7,7 @@ import inspect
 import os
 import re
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping
-from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager, nullcontext, suppress
 from contextvars import Context
 from functools import partial
 from typing import Any, cast
@@ -25,6 +25,7 @@ from agentbook.base.errors import ConfigError, MissingExtra, ModelError
 from agentbook.durable.journal.model_requests import credentials_of
 from agentbook.models.api_keys import MIN_KEY_LENGTH, bare, keys, without_keys
 from agentbook.models.messages import ModelReply, ModelRequest
+from agentbook.models.metering import Meter
 from agentbook.models.provider_messages import (
     CallSeparator,
     messages_of,
@@ -119,25 +120,26 @@ class Client:
     async def respond(self, request: ModelRequest) -> ModelReply:
         with failures(self.name, self.secrets):
             async with self._loop_connections() as model:
-                response = await direct.model_request(
+                with Meter(model).listening() as meter:
+                    response = await direct.model_request(
+                        model,
+                        messages_of(request),
+                        model_settings=self._settings,
+                        model_request_parameters=parameters_of(request),
+                    )
+            return reply_of(meter.priced(response), self.name)
+
+    async def stream(self, request: ModelRequest) -> AsyncGenerator[str | ModelReply, None]:
+        with failures(self.name, self.secrets):
+            async with self._loop_connections() as model, AsyncExitStack() as opened:
+                streaming = direct.model_request_stream(
                     model,
                     messages_of(request),
                     model_settings=self._settings,
                     model_request_parameters=parameters_of(request),
                 )
-            return reply_of(response, self.name)
-
-    async def stream(self, request: ModelRequest) -> AsyncGenerator[str | ModelReply, None]:
-        with failures(self.name, self.secrets):
-            async with (
-                self._loop_connections() as model,
-                direct.model_request_stream(
-                    model,
-                    messages_of(request),
-                    model_settings=self._settings,
-                    model_request_parameters=parameters_of(request),
-                ) as answer,
-            ):
+                with Meter(model).listening() as meter:
+                    answer = await opened.enter_async_context(streaming)
                 calls = CallSeparator()
                 async for event in answer:
                     calls.note(event)
@@ -146,7 +148,7 @@ class Client:
                     if text:
                         yield text
                 response = calls.separated(answer.get())
-            yield reply_of(response, self.name)
+            yield reply_of(meter.priced(response), self.name)
 
     def _loop_connections(self) -> Connections:
         """Return the model's connections for the running event loop. They cannot be shared between loops."""

@@ -43,7 +43,7 @@ from pydantic_core import to_json
 
 from agentbook.base.codec import encode
 from agentbook.base.errors import ModelError
-from agentbook.base.usage import usage_of
+from agentbook.base.prices import usage_of
 from agentbook.durable.calls.call_previews import RequestPreview
 from agentbook.models.chat_completions import StreamedCall, StreamedCalls
 from agentbook.models.messages import (

@@ -73,7 +73,8 @@ class GenerateContent:
             }
         return {
             "candidates": [{"content": {"role": "model", "parts": parts}, "index": 0, **ended}],
-            "usageMetadata": {"promptTokenCount": sent, "candidatesTokenCount": said, "totalTokenCount": sent + said},
+            "usageMetadata": {"promptTokenCount": sent, "candidatesTokenCount": said, "totalTokenCount": sent + said}
+            | answer.usage,
             "modelVersion": body["model"],
             "responseId": f"resp_{index}",
         }

@@ -47,6 +47,7 @@ class Answer:
         raw_input: stands for the arguments of its first call, as no JSON that a server should send.
         pace: seconds between two pieces.
         tokens: the input tokens that it reports, with no output tokens; by default the words of request and answer.
+        usage: further fields of its `usage` object, in the format of the request.
     """
 
     text: str = ""
@@ -58,6 +59,7 @@ class Answer:
     tokens: int = 0
     search: Search | None = None
     code: Code | None = None
+    usage: dict = field(default_factory=dict, hash=False)
 
     @property
     def why(self) -> str:

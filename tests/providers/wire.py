@@ -86,7 +86,7 @@ class ChatCompletions:
     @staticmethod
     def usage(body: Json, answer: Answer) -> Json:
         sent, said = counted(body["messages"], answer)
-        return {"prompt_tokens": sent, "completion_tokens": said, "total_tokens": sent + said}
+        return {"prompt_tokens": sent, "completion_tokens": said, "total_tokens": sent + said, **answer.usage}
 
     @classmethod
     def whole(cls, body: Json, answer: Answer, index: int) -> Json:
@@ -176,7 +176,9 @@ class Messages:
 
     @staticmethod
     def usage(body: Json, answer: Answer) -> Json:
-        return dict(zip(("input_tokens", "output_tokens"), counted(body["messages"], answer), strict=True))
+        return (
+            dict(zip(("input_tokens", "output_tokens"), counted(body["messages"], answer), strict=True)) | answer.usage
+        )
 
     @staticmethod
     def why(answer: Answer) -> str:
@@ -368,6 +370,7 @@ class Responses:
                 "total_tokens": sent + said,
                 "input_tokens_details": {"cached_tokens": 0},
                 "output_tokens_details": {"reasoning_tokens": 0},
+                **answer.usage,
             },
         }
 

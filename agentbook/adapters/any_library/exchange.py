@@ -158,6 +158,7 @@ class Exchange:
         self.call = call
         self._content = http.content
         self._redactor = block.journal.session.redactor
+        self._url = f"https://{http.host}{http.path}"
         self._is_download = http.path.endswith(("/content", ":download"))
         self.step = block.step(block.resources.request, http.method, outgoing)
 
@@ -200,7 +201,7 @@ class Exchange:
         self._note_credentials(response)
         reason = reader.failure if reader else request.failure(response)
         if reason is None:
-            self.step.result = request.reply(response, events, self._redactor.text)
+            self.step.result = request.reply(self._url, response, events, self._redactor.text)
             return None
         payload = request.payload(response, events, self._redactor.text)
         failure = RequestFailed(f"The reply reports a failure: {reason}", response.status, payload=payload)

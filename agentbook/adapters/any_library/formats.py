@@ -38,7 +38,6 @@ class WireFormat(ABC):
         takes_messages: False if that field is one text, to which no message can be added.
         instructions: the request's fields that hold the instructions, unless they are a message.
         stream_type: the media type of a streamed reply.
-        is_priced: False if the price list's entry for a model's name would be that of another provider.
     """
 
     path: str
@@ -46,7 +45,6 @@ class WireFormat(ABC):
     takes_messages = True
     instructions: tuple[str, ...] = ()
     stream_type = EVENT_STREAM
-    is_priced = True
 
     @property
     def name(self) -> str:
@@ -92,8 +90,8 @@ class WireFormat(ABC):
         """Convert an item of a request's history to neutral messages."""
 
     @abstractmethod
-    def read(self, reply: Json) -> tuple[Json, dict[str, int]]:
-        """Return a complete reply as a neutral message, and its token counts."""
+    def read(self, reply: Json) -> Json:
+        """Return a complete reply as a neutral message."""
 
     def failure(self, reply: Json) -> str | None:
         """Return the failure that a reply reports, if it was not streamed."""
@@ -151,11 +149,8 @@ class ChatCompletionsFormat(WireFormat):
         else:
             yield _user(item.get("content"))
 
-    def read(self, reply: Json) -> tuple[Json, dict[str, int]]:
-        usage = reply.get("usage") or {}
-        cached = (usage.get("prompt_tokens_details") or {}).get("cached_tokens")
-        message = next(self.messages({**reply["choices"][0]["message"], "role": "assistant"}))
-        return message, _tokens(usage.get("prompt_tokens"), usage.get("completion_tokens"), cached)
+    def read(self, reply: Json) -> Json:
+        return next(self.messages({**reply["choices"][0]["message"], "role": "assistant"}))
 
     def text_piece(self, event: Json) -> str:
         return "".join(text_of(delta.get("content")) for delta in self._deltas(event))
@@ -227,14 +222,12 @@ class ResponsesFormat(WireFormat):
         else:
             yield _assistant(None, [])
 
-    def read(self, reply: Json) -> tuple[Json, dict[str, int]]:
-        usage = reply.get("usage") or {}
-        cached = (usage.get("input_tokens_details") or {}).get("cached_tokens")
+    def read(self, reply: Json) -> Json:
         own = []
         for item in reply["output"]:
             own += [message for message in self.messages(item) if message["role"] == "assistant"]
         [message] = merged([_assistant(None, []), *own])
-        return message, _tokens(usage.get("input_tokens"), usage.get("output_tokens"), cached)
+        return message
 
     def text_piece(self, event: Json) -> str:
         return event["delta"] if event.get("type") == "response.output_text.delta" else ""
@@ -289,13 +282,8 @@ class MessagesFormat(WireFormat):
         if others:
             yield _user(others)
 
-    def read(self, reply: Json) -> tuple[Json, dict[str, int]]:
-        usage = reply.get("usage") or {}
-        read = usage.get("cache_read_input_tokens") or 0
-        written = usage.get("cache_creation_input_tokens") or 0
-        sent = usage["input_tokens"] + read + written if "input_tokens" in usage else None
-        message = next(self.messages({"role": "assistant", "content": reply["content"]}))
-        return message, _tokens(sent, usage.get("output_tokens"), read, written)
+    def read(self, reply: Json) -> Json:
+        return next(self.messages({"role": "assistant", "content": reply["content"]}))
 
     def text_piece(self, event: Json) -> str:
         return self._delta(event).get("text", "")
@@ -341,9 +329,6 @@ class MessagesFormat(WireFormat):
                 arguments[event["index"]] += delta["partial_json"]
             elif delta.get("text"):
                 blocks[event["index"]]["text"] += delta["text"]
-            elif event["type"] == "message_delta":
-                counted = {name: count for name, count in (event.get("usage") or {}).items() if count is not None}
-                reply["usage"] = {**(reply.get("usage") or {}), **counted}
         for index, text in arguments.items():
             blocks[index]["input"] = text
         return {**reply, "content": list(blocks.values())}
@@ -431,13 +416,8 @@ class GeminiFormat(WireFormat):
     def _message(self, reply: Json) -> Json:
         return next(self.messages({**self._content(reply), "role": "model"}))
 
-    def read(self, reply: Json) -> tuple[Json, dict[str, int]]:
-        usage = reply.get("usageMetadata") or {}
-        if "promptTokenCount" not in usage:
-            return self._message(reply), {}
-        sent = usage["promptTokenCount"] + usage.get("toolUsePromptTokenCount", 0)
-        received = usage.get("candidatesTokenCount", 0) + usage.get("thoughtsTokenCount", 0)
-        return self._message(reply), _tokens(sent, received, usage.get("cachedContentTokenCount"))
+    def read(self, reply: Json) -> Json:
+        return self._message(reply)
 
     def text_piece(self, event: Json) -> str:
         return self._message(event)["text"] or ""
@@ -497,7 +477,6 @@ class OllamaChatFormat(WireFormat):
 
     path = "/api/chat"
     stream_type = JSON_LINES
-    is_priced = False
 
     def messages(self, item: Json) -> Iterator[Json]:
         if item["role"] == "tool":
@@ -514,8 +493,8 @@ class OllamaChatFormat(WireFormat):
         message = reply.get("message") or {"content": reply.get("response")}
         return next(self.messages({**message, "role": "assistant"}))
 
-    def read(self, reply: Json) -> tuple[Json, dict[str, int]]:
-        return self._message(reply), _tokens(reply.get("prompt_eval_count"), reply.get("eval_count"))
+    def read(self, reply: Json) -> Json:
+        return self._message(reply)
 
     def text_piece(self, event: Json) -> str:
         return self._message(event)["text"] or ""
@@ -639,9 +618,3 @@ def _assistant(content: Any, calls: list[Json]) -> Json:
 
 def _result(call_id: str | None, content: Any, name: str | None = None) -> Json:
     return {"role": "tool", "call_id": call_id or "", "output": _content(content), "name": name or "tool"}
-
-
-def _tokens(sent: int | None, received: int | None, read: int | None = 0, written: int | None = 0) -> dict[str, int]:
-    counts = {"input_tokens": sent, "output_tokens": received}
-    counts |= {"cache_read_tokens": read or None, "cache_write_tokens": written or None}
-    return {name: count for name, count in counts.items() if count is not None}

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -22,7 +22,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 
 from agentbook import ModelError
 from agentbook.adapters.api import AgentSession, Scope, stream_proxy
-from agentbook.models.interop import CallSeparator, check_complete, on_this_loop, preview_activity, text_of
+from agentbook.models.interop import CallSeparator, Meter, check_complete, on_this_loop, preview_activity, text_of
 
 Events = AsyncIterator[ModelResponseStreamEvent]
 
@@ -46,13 +46,15 @@ class Tapped(WrapperModel):
                 except ModelHTTPError as error:
                     if error.status_code not in _STREAM_REFUSED:
                         raise
-            return await model.request(*args, **kwargs)
+            with Meter(model).listening() as meter:
+                return meter.priced(await model.request(*args, **kwargs))
 
     async def _read_stream(self, model: Model, *args: Any, **kwargs: Any) -> ModelResponse:
         calls = CallSeparator()
-        async with model.request_stream(*args, **kwargs) as stream:
-            async for _ in self._events(stream, calls, None):
-                pass
+        with Meter(model).listening() as meter:
+            async with model.request_stream(*args, **kwargs) as stream:
+                async for _ in self._events(stream, calls, meter, None):
+                    pass
         try:
             response = calls.separated(stream.get())
             check_complete(response, model.model_id)
@@ -63,16 +65,20 @@ class Tapped(WrapperModel):
 
     @asynccontextmanager
     async def request_stream(self, *args: Any, **kwargs: Any) -> AsyncGenerator[StreamedResponse]:
-        async with self._connected() as model, model.request_stream(*args, **kwargs) as stream:
+        async with self._connected() as model, AsyncExitStack() as opened:
+            with Meter(model).listening() as meter:
+                stream = await opened.enter_async_context(model.request_stream(*args, **kwargs))
             calls = CallSeparator()
-            events = self._events(stream, calls, _Relay.innermost())
+            events = self._events(stream, calls, meter, _Relay.innermost())
             yield stream_proxy(stream, events, get=lambda: calls.separated(stream.get()))
 
     def _connected(self) -> AbstractAsyncContextManager[Model]:
         """Return the model for use on this loop. The book's loop cannot use connections that a notebook has opened."""
         return on_this_loop(self.wrapped) if self._session.on_book_loop else nullcontext(self.wrapped)
 
-    async def _events(self, stream: StreamedResponse, calls: CallSeparator, relay: _Relay | None) -> Events:
+    async def _events(
+        self, stream: StreamedResponse, calls: CallSeparator, meter: Meter, relay: _Relay | None
+    ) -> Events:
         async for event in stream:
             calls.note(event)
             preview_activity(event)
@@ -82,6 +88,7 @@ class Tapped(WrapperModel):
             if relay is not None:
                 await relay.send(stream, event)
             yield event
+        meter.priced(stream.get())  # each response that the stream builds shares its usage
 
 
 class Relayed(WrapperModel):
