@@ -12,6 +12,7 @@ from agentbook.models.provider_client import on_this_loop, secrets_of
 from agentbook.models.provider_messages import (
     CallSeparator,
     check_complete,
+    check_failure,
     content_of,
     preview_activity,
     recordable_message,
@@ -27,6 +28,7 @@ __all__ = [
     "Meter",
     "arguments_of",
     "check_complete",
+    "check_failure",
     "content_of",
     "on_this_loop",
     "preview_activity",

@@ -45,7 +45,7 @@ from agentbook.base.codec import encode
 from agentbook.base.errors import ModelError
 from agentbook.base.prices import usage_of
 from agentbook.durable.calls.call_previews import RequestPreview
-from agentbook.models.chat_completions import StreamedCall, StreamedCalls
+from agentbook.models.chat_completions import FAILED_FINISH_REASONS, StreamedCall, StreamedCalls
 from agentbook.models.messages import (
     PYDANTIC_AI,
     UNKNOWN_CALL,
@@ -187,6 +187,7 @@ def reply_of(response: ModelResponse, model: str) -> ModelReply:
     if finish is None:
         if response.state == "suspended":
             raise ModelError(f"{model} paused its reply, and agentbook cannot continue a paused reply.")
+        check_failure(response, model)
         check_complete(response, model)
     message = message_of(response)
     text = response.text
@@ -284,8 +285,14 @@ def _text_fields(part: ModelResponsePart) -> dict[str, Any]:
 def check_complete(response: ModelResponse, model: str) -> None:
     if response.state not in ("complete", "suspended") or (response.finish_reason == "stop" and _unfinished(response)):
         raise ModelError(f"The reply from {model} ended prematurely.", retriable=True)
-    if response.finish_reason == "error":
-        raise ModelError(f"{model} reported an error in the middle of its reply.", retriable=True)
+
+
+def check_failure(response: ModelResponse, model: str) -> None:
+    """Raise a retriable `ModelError`, naming `model`, if a response reports that it has failed."""
+    # Pydantic AI maps only the reasons that the model's own provider documents, and a router passes on any.
+    reason = str((response.provider_details or {}).get("finish_reason", response.finish_reason))
+    if response.finish_reason == "error" or reason.lower() in FAILED_FINISH_REASONS:
+        raise ModelError(f"{model} reported an error in the middle of its reply: {reason!r}.", retriable=True)
 
 
 def _unfinished(response: ModelResponse) -> bool:

@@ -22,7 +22,15 @@ from pydantic_ai.models.wrapper import WrapperModel
 
 from agentbook import ModelError
 from agentbook.adapters.api import AgentSession, Scope, stream_proxy
-from agentbook.models.interop import CallSeparator, Meter, check_complete, on_this_loop, preview_activity, text_of
+from agentbook.models.interop import (
+    CallSeparator,
+    Meter,
+    check_complete,
+    check_failure,
+    on_this_loop,
+    preview_activity,
+    text_of,
+)
 
 Events = AsyncIterator[ModelResponseStreamEvent]
 
@@ -47,7 +55,14 @@ class Tapped(WrapperModel):
                     if error.status_code not in _STREAM_REFUSED:
                         raise
             with Meter(model).listening() as meter:
-                return meter.priced(await model.request(*args, **kwargs))
+                response = meter.priced(await model.request(*args, **kwargs))
+        self._check_failure(response)
+        return response
+
+    def _check_failure(self, response: ModelResponse) -> None:
+        """Keep half a reply from being recorded. After an empty one, Pydantic AI itself asks the model again."""
+        if response.text or response.tool_calls:
+            check_failure(response, self.wrapped.model_id)
 
     async def _read_stream(self, model: Model, *args: Any, **kwargs: Any) -> ModelResponse:
         calls = CallSeparator()
@@ -55,8 +70,9 @@ class Tapped(WrapperModel):
             async with model.request_stream(*args, **kwargs) as stream:
                 async for _ in self._events(stream, calls, meter, None):
                     pass
+        response = calls.separated(stream.get())
+        check_failure(response, model.model_id)
         try:
-            response = calls.separated(stream.get())
             check_complete(response, model.model_id)
         except ModelError as error:
             advice = "To request whole replies, pass stream=False to agentbook.PydanticAgent or Durable."
@@ -89,6 +105,7 @@ class Tapped(WrapperModel):
                 await relay.send(stream, event)
             yield event
         meter.priced(stream.get())  # each response that the stream builds shares its usage
+        self._check_failure(stream.get())
 
 
 class Relayed(WrapperModel):

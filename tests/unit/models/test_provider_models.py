@@ -8,9 +8,12 @@ import sys
 from contextlib import aclosing
 
 import pytest
+from hypothesis import given, settings
 from providers.script import Answer, Call, Cut, Refusal
 from providers.server import KEY
 from pydantic_ai.models.test import TestModel
+from support.generated_streams import Part, Reply, as_response, chat_events, replies
+from support.tiers import times
 
 from agentbook import Agent
 from agentbook.base import codec
@@ -190,3 +193,34 @@ def test_invalid_key_is_rejected_before_a_run_starts(monkeypatch):
     monkeypatch.setenv("OPENAI_API_KEY", f"“{KEY}”")
     with pytest.raises(ConfigError, match="'“' at position 1"):
         ProviderModel(CHAT).check()
+
+
+def serve_chat(provider, monkeypatch, events):
+    path = "/v1/chat/completions"
+    monkeypatch.setitem(provider.routes, path, lambda _: as_response(events, path))
+
+
+def test_streamed_calls_are_separated_whatever_their_indexes(provider, monkeypatch):
+    model = ProviderModel("ollama:qwen3")
+
+    # Without an index, Pydantic AI starts a call at each name, and continues only the latest.
+    @settings(max_examples=times(100))
+    @given(replies().filter(lambda reply: not {"no index", "second"} & reply.quirks))
+    def check(reply):
+        serve_chat(provider, monkeypatch, chat_events(reply))
+        calls = runner.run(streamed(model, FIRST))[-1].tool_calls
+        assert [(call.name, call.input) for call in calls] == reply.calls
+        assert len({call.id for call in calls}) == len(calls)
+
+    with asyncio.Runner() as runner:
+        check()
+
+
+@pytest.mark.parametrize("reason", ["error", "insufficient_system_resource"])
+def test_reply_that_reports_a_failure_is_retried(provider, monkeypatch, reason):
+    events = chat_events(Reply([Part("text", ["Pa"])]))
+    events[-2]["choices"][0]["finish_reason"] = reason
+    serve_chat(provider, monkeypatch, events)
+    with pytest.raises(ModelError, match=f"reported an error.*{reason}") as caught:
+        asyncio.run(streamed(ProviderModel(CHAT), FIRST))
+    assert caught.value.retriable
