@@ -112,7 +112,8 @@ library-locks: $(UV) ## Pin the environments with other agent libraries. ARGS=--
 THEIR_WARNINGS := -W ignore::DeprecationWarning -W ignore::ResourceWarning
 library-edits: $(LIBRARIES)/.installed ## Kill, rerun and edit an agent of each of ten libraries in a real kernel.
 	$(WITH_LIBRARIES) -m pytest --timeout 600 -k 'not crewai' $(THEIR_WARNINGS) $(ARGS) \
-	  tests/notebook/library_edits.py tests/live/adapters/library_tools.py tests/live/adapters/test_journaled_requests.py
+	  tests/notebook/library_edits.py tests/live/adapters/library_tools.py tests/live/adapters/test_journaled_requests.py \
+	  tests/live/adapters/test_replayed_streams.py
 
 crewai: $(CREWAI)/.installed ## Do the same with CrewAI, and test the core with the lowest version of pydantic.
 	$(CREWAI)/$(SCRIPTS)/python -m pytest --timeout 600 -k 'crewai or not library_edits' $(ARGS) \
