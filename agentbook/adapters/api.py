@@ -35,7 +35,8 @@ from agentbook.adapters.calls import (
 from agentbook.adapters.deferred import DeferredCalls
 from agentbook.adapters.session.approvals import SessionApprovals
 from agentbook.adapters.session.invocation import Invocation
-from agentbook.adapters.session.requests import ModelRequests, SessionRecording
+from agentbook.adapters.session.recording import SessionRecording
+from agentbook.adapters.session.requests import ModelRequests
 from agentbook.adapters.session.state import SessionState
 from agentbook.adapters.session.steps import SessionSteps, Work
 from agentbook.adapters.session.tools import SessionTools
@@ -68,6 +69,7 @@ from agentbook.base.errors import (
     CancelSignal,
     ConfigError,
     MissingExtra,
+    NotRecorded,
     ToolError,
 )
 from agentbook.base.ids import check_run_id
@@ -102,7 +104,7 @@ from agentbook.durable.runs.snapshots import BATCH_LABEL
 from agentbook.models import Model, ModelReply, ModelRequest, Sent
 from agentbook.models.api_keys import redact_environment
 from agentbook.models.chat_completions import FAILED_FINISH_REASONS, StreamedCall, StreamedCalls
-from agentbook.models.model import RECORDED
+from agentbook.models.model import RECORDED, is_recording, is_replaying
 from agentbook.models.plain_values import as_json, as_prompt
 
 __all__ = [
@@ -124,6 +126,7 @@ __all__ = [
     "InitialState",
     "InvocationCheck",
     "MissingExtra",
+    "NotRecorded",
     "OnUnknown",
     "Once",
     "Replay",
@@ -147,7 +150,9 @@ __all__ = [
     "digest",
     "entering_other_run",
     "first_difference",
+    "is_recording",
     "is_replayed_code",
+    "is_replaying",
     "is_serializable",
     "is_table_or_picture",
     "names_interruption",
@@ -200,6 +205,7 @@ class AgentSession:
     """
 
     _follows_edits = False
+    _recording_class = SessionRecording
 
     def __init__(
         self, run: CellBlock | WorkflowRuntime, agent: str, *, owns_run: bool, state: InitialState | None = None
@@ -226,7 +232,7 @@ class AgentSession:
         self._names = self._steps.names
         self._invocation = Invocation(self._steps, agent, owns_run=owns_run)
         self._requests = ModelRequests(self._steps, agent)
-        self._recording = SessionRecording(self._steps)
+        self._recording = self._recording_class(self._steps)
         self._state = SessionState(self._steps, state, follows_edits=self._follows_edits)
         self._approvals = SessionApprovals(self._steps, self._requests, self._state)
         self._tools = SessionTools(self._steps, self._recording)

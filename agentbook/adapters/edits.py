@@ -6,12 +6,13 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from agentbook.adapters import as_steps
 from agentbook.adapters.api import AgentSession
 from agentbook.adapters.calls import AdapterCall
 from agentbook.adapters.session import repetitions
+from agentbook.adapters.session.recording import BlockRecording
 from agentbook.adapters.session.state import SessionState
 from agentbook.adapters.session.steps import SessionSteps
 from agentbook.agents.worker.cell_run import HeldCell
@@ -36,6 +37,12 @@ class EditableSession(AgentSession):
     """A session whose loop may have changed since the journal was written."""
 
     _follows_edits = True
+    _recording_class = BlockRecording
+
+    @property
+    def recording(self) -> BlockRecording:
+        """Connects the loop's HTTP requests with `agentbook.record`."""
+        return cast("BlockRecording", self._recording)
 
     def earlier_executions(self) -> EarlierExecutions:
         """Return a new account of the recorded calls, for one execution of the loop."""

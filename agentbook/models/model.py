@@ -12,7 +12,9 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
+
+from pydantic import JsonValue
 
 from agentbook.base.errors import ConfigError
 from agentbook.durable.calls.step_identity import without_partial
@@ -212,14 +214,39 @@ FORCED = "AGENTBOOK_MODELS"
 """The environment variable that, when set to ``recorded``, makes recordings replace all provider requests."""
 
 
+class BlockCall(NamedTuple):
+    """An HTTP request or a tool call of a `journaled` block, as a recording identifies it.
+
+    Attributes:
+        request: serialized and redacted. It has either a ``route`` or a ``tool``.
+        number: how many equal ones have preceded it in this execution of the block.
+    """
+
+    run: str
+    request: dict[str, JsonValue]
+    number: int
+
+
+def _is_forced() -> bool:
+    return bool(os.environ.get(FORCED, "").strip())
+
+
+def _no_recording(what: object) -> ConfigError:
+    return ConfigError(
+        f"Cannot call {what}: {FORCED}=recorded is set, but no recording is selected. Add `%agentbook record "
+        'answers.jsonl` or agentbook.record("answers.jsonl") before the first run, and run it once with an API key.'
+    )
+
+
 def _live_model(model: Model) -> Model:
-    if os.environ.get(FORCED, "").strip() and isinstance(model, RemoteModel):
-        raise ConfigError(
-            f"Cannot call {model.name}: {FORCED}=recorded is set, but no recording is selected. Add `%agentbook "
-            'record answers.jsonl` or agentbook.record("answers.jsonl") before the first run, and run it once with '
-            "an API key."
-        )
+    if _is_forced() and isinstance(model, RemoteModel):
+        raise _no_recording(model.name)
     return model
+
+
+def _live_outcome(call: BlockCall) -> None:
+    if _is_forced():
+        raise _no_recording(call.request.get("model") or call.request["route"])
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,6 +257,10 @@ class Answering:
         instead: Returns the model to call in place of the given one, which may be that model itself.
         on_reply: Called after each reply with the run id, model, request and reply, with secrets redacted. It must not
             raise.
+        outcome_of: Returns the recorded outcome of a block's request, or None if the provider may answer.
+        on_outcome: Like `on_reply`, for a request or a tool call of a block.
+        on_attach: Called in a thread with a run that a start has found to exist, its code and its book's redactor.
+        tools: The names of the tools whose results are taken from the recording.
         description: A description of the mode, for display.
         interceptor: Handles every run's new calls before the gate's own rules apply.
         set_up: A picklable function that installs the same hooks in another process.
@@ -237,6 +268,10 @@ class Answering:
 
     instead: Callable[[Model], Model] = _live_model
     on_reply: ReplyHook | None = None
+    outcome_of: Callable[[BlockCall], dict[str, JsonValue] | None] = _live_outcome
+    on_outcome: Callable[[BlockCall, dict[str, JsonValue]], None] | None = None
+    on_attach: Callable[[Any, Any, Redactor], None] | None = None
+    tools: frozenset[str] = frozenset()
     description: str = "live"
     interceptor: Interceptor | None = None
     set_up: Callable[[], object] | None = None
@@ -268,6 +303,16 @@ def current_answering() -> Answering:
     return _answering
 
 
+def is_recording() -> bool:
+    """Return True if `agentbook.record` writes replies to a file."""
+    return _answering.on_reply is not None
+
+
+def is_replaying() -> bool:
+    """Return True if only a recording may answer a request to a provider."""
+    return _answering.outcome_of is not _live_outcome or _is_forced()
+
+
 def answering(model: Model) -> Model:
     return _answering.instead(model)
 
@@ -276,7 +321,8 @@ def report_reply(run: str, redactor: Redactor, model: Model, request: ModelReque
     """Pass a live or replayed reply to the `on_reply` hook, with secrets redacted."""
     if _answering.on_reply is not None:
         reply = reply.model_copy(update={"reasoning_ms": None})  # a recording holds nothing that depends on the clock
-        _answering.on_reply(run, model, _redacted(request, redactor), _redacted(reply, redactor))
+        redacted = _redacted(request, redactor).model_copy(update={"removed_replies": request.removed_replies})
+        _answering.on_reply(run, model, redacted, _redacted(reply, redactor))
 
 
 @contextmanager

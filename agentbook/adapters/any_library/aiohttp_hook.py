@@ -16,11 +16,13 @@ from typing import Any
 import aiohttp
 from multidict import CIMultiDict, CIMultiDictProxy
 
+from agentbook import ConfigError
 from agentbook.adapters.any_library import exchange
 from agentbook.adapters.any_library.context import BlockStopped, block_for_request
 from agentbook.adapters.any_library.exchange import HttpCall, StreamRelay
 from agentbook.adapters.any_library.routes import HttpRequest, needs_content
 from agentbook.adapters.any_library.wire import HttpResponse
+from agentbook.adapters.api import is_replaying
 
 _IS_SUPPORTED = hasattr(aiohttp.Payload, "as_bytes")
 
@@ -31,10 +33,14 @@ def journaling(request: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(request)
     async def hook(*args: Any, **options: Any) -> Any:
         block = block_for_request()
-        if block is None:
+        if block is None and not is_replaying():
             return await request(*args, **options)
         if not _IS_SUPPORTED:
-            block.journal.warn(f"Requests of aiohttp {aiohttp.__version__} are not journaled. Install 3.12.1 or newer.")
+            unsupported = f"Requests of aiohttp {aiohttp.__version__} are not journaled. Install 3.12.1 or newer."
+            if block is not None and is_replaying():
+                raise block.stopped_by(ConfigError(unsupported))
+            if block is not None:
+                block.journal.warn(unsupported)
             return await request(*args, **options)
         middlewares = options.pop("middlewares", None)
         if middlewares is None:
@@ -47,7 +53,7 @@ def journaling(request: Callable[..., Any]) -> Callable[..., Any]:
 
 async def _middleware(request: Any, handler: Callable[[Any], Any]) -> Any:
     block = block_for_request()
-    if block is None:
+    if block is None and not is_replaying():
         return await handler(request)
     http = HttpRequest(request.method, str(request.url), request.headers, await _content_of(request))
     return await exchange.async_send(block, http, AiohttpCall(request, handler))

@@ -11,10 +11,19 @@ from contextvars import ContextVar
 from importlib import import_module
 from typing import Any, TypeVar, cast
 
-from agentbook import ConfigError, JournalError, OperationRejected, RunHalted, Signal, UsageError, ValueNotJournalable
+from agentbook import (
+    ConfigError,
+    JournalError,
+    OperationRejected,
+    RunHalted,
+    Signal,
+    UsageError,
+    ValueNotJournalable,
+)
 from agentbook.adapters.any_library.matching import LoopJournal, ToolRule
+from agentbook.adapters.any_library.recorded_requests import RecordedRequests
 from agentbook.adapters.any_library.resources import ProviderResources
-from agentbook.adapters.api import AnswerStopped, CallerStep, RequestLimitReached
+from agentbook.adapters.api import AnswerStopped, CallerStep, NotRecorded, RequestLimitReached
 
 T = TypeVar("T")
 
@@ -22,6 +31,7 @@ _REFUSALS = (
     AnswerStopped,
     ConfigError,
     JournalError,
+    NotRecorded,
     OperationRejected,
     RequestLimitReached,
     RunHalted,
@@ -52,6 +62,7 @@ class OpenBlock:
         self.journal = journal
         self._pid = os.getpid()
         self.resources = ProviderResources(journal)
+        self.requests = RecordedRequests(journal.session, self.resources)
         self.refusal: BaseException | None = None
         self.is_closed = self.is_abandoned = self.in_generator = False
         self._waiting: set[CallerStep[Any]] = set()
@@ -69,17 +80,23 @@ class OpenBlock:
         """Call `CallerStep.advance`, and stop the block if the journal refuses."""
         # In an async block too, this keeps the caller's event loop from handling an interrupt.
         with self._stopping(step), self.journal.session.waits.interruptible():
-            return step.advance(error)
+            return step.advance(_unwrapped(error))
 
     async def async_advance(self, step: CallerStep[Any], error: BaseException | None = None) -> bool:
         with self._stopping(step):
-            return await step.async_advance(error)
+            return await step.async_advance(_unwrapped(error))
 
     def abandon(self) -> None:
         """Release the callers that wait, for example for an approval. The run itself keeps waiting."""
         self.is_closed = self.is_abandoned = True
         for step in list(self._waiting):
             step.abort(self._ended())
+
+    def stopped_by(self, refusal: BaseException) -> BlockStopped:
+        """Let the block end with a refusal. Return the error that carries it there."""
+        if not self.is_closed:
+            self.refusal = self.refusal or refusal
+        return BlockStopped(refusal)
 
     def _ended(self) -> BlockStopped:
         return BlockStopped(f"The block of run {self.journal.session.run_id} has ended before this task.")
@@ -92,11 +109,16 @@ class OpenBlock:
         try:
             yield
         except _REFUSALS as refusal:
-            if not self.is_closed:
-                self.refusal = self.refusal or refusal
-            raise BlockStopped(refusal) from None
+            raise self.stopped_by(refusal) from None
         finally:
             self._waiting.discard(step)
+
+
+def _unwrapped(error: BaseException | None) -> BaseException | None:
+    """Return the refusal of a request that a tool has made, so that the call's outcome does not count as unknown."""
+    if isinstance(error, BlockStopped) and isinstance(error.args[0], NotRecorded):
+        return error.args[0]
+    return error
 
 
 open_blocks: list[OpenBlock] = []

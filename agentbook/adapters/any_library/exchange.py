@@ -11,15 +11,16 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from agentbook import OutcomeUnknown
-from agentbook.adapters.any_library.context import OpenBlock, current_block
+from agentbook.adapters.any_library.context import BlockStopped, OpenBlock, current_block, current_tool
 from agentbook.adapters.any_library.formats import UNREADABLE
 from agentbook.adapters.any_library.matching import Outgoing, RequestFailed, RequestLeft
 from agentbook.adapters.any_library.offered_tools import journaled_names
 from agentbook.adapters.any_library.places import with_insertions
+from agentbook.adapters.any_library.recorded_requests import model_description, refusal_of, upload_response
 from agentbook.adapters.any_library.routes import HttpRequest, read_request
 from agentbook.adapters.any_library.streams import EventReader, join_secrets, json_in, with_joined_secrets
 from agentbook.adapters.any_library.wire import HttpResponse
-from agentbook.adapters.api import CredentialFinder
+from agentbook.adapters.api import CredentialFinder, is_replaying
 
 
 class HttpCall(ABC):
@@ -75,11 +76,12 @@ def sending(
     return args[-1], lambda request: send(*args[:-1], request, **options)
 
 
-def send(block: OpenBlock, http: HttpRequest, call: HttpCall) -> Any:
+def send(block: OpenBlock | None, http: HttpRequest, call: HttpCall) -> Any:
     """Return the recorded response to a request, or send the request."""
     exchange = _exchange_for(block, http, call)
-    if exchange is None:
-        return call.send()
+    if block is None or exchange is None:
+        local = _local_response(block, http)
+        return call.send() if local is None else call.replayed(local)
     live = None
     failure = None
     while block.advance(exchange.step, failure):
@@ -96,11 +98,12 @@ def send(block: OpenBlock, http: HttpRequest, call: HttpCall) -> Any:
     return exchange.outcome(live)
 
 
-async def async_send(block: OpenBlock, http: HttpRequest, call: HttpCall) -> Any:
+async def async_send(block: OpenBlock | None, http: HttpRequest, call: HttpCall) -> Any:
     """Like `send`, for async libraries."""
     exchange = _exchange_for(block, http, call)
-    if exchange is None:
-        return await call.send()
+    if block is None or exchange is None:
+        local = _local_response(block, http)
+        return await call.send() if local is None else call.replayed(local)
     live = None
     failure = None
     while await block.async_advance(exchange.step, failure):
@@ -117,19 +120,37 @@ async def async_send(block: OpenBlock, http: HttpRequest, call: HttpCall) -> Any
     return exchange.outcome(live)
 
 
-def _exchange_for(block: OpenBlock, http: HttpRequest, call: HttpCall) -> Exchange | None:
+def _exchange_for(block: OpenBlock | None, http: HttpRequest, call: HttpCall) -> Exchange | None:
     """Return the exchange for a request to a provider. Report any other request that may have an effect."""
+    if block is None:
+        return None
     block.journal.session.redactor.learn(http.secrets)
     found = read_request(http, block.resources.uploaded_parts(http))
     if found is not None:
         request, identity = found
         return Exchange(block, http, Outgoing(request, identity), call)
+    description = model_description(http)
+    if description is not None and block.journal.session.recording.is_active:
+        return Exchange(block, http, description, call)
     if http.may_have_effect:
         block.journal.warn(
             f"A {http.method} request to {http.host} is not journaled, and each execution of the block will send it "
             "again. If it has an effect or a price, make it inside a journaled tool."
         )
     return None
+
+
+def _local_response(block: OpenBlock | None, http: HttpRequest) -> HttpResponse | None:
+    """Keep a request that is not journaled from reaching a provider, if only recordings may answer."""
+    if not is_replaying():
+        return None
+    if block is not None and http.is_unfinished_upload:
+        return upload_response(http)
+    if not (http.is_from_provider_client or read_request(http)):
+        return None
+    tool = current_tool.get()
+    refusal = refusal_of(http, tool=tool and tool[0].name, in_block=block is not None)
+    raise BlockStopped(refusal) if block is None else block.stopped_by(refusal)
 
 
 @contextmanager
@@ -160,7 +181,7 @@ class Exchange:
         self._redactor = block.journal.session.redactor
         self._url = f"https://{http.host}{http.path}"
         self._is_download = http.path.endswith(("/content", ":download"))
-        self.step = block.step(block.resources.request, http.method, outgoing)
+        self.step = block.step(block.requests.request, http.method, outgoing)
 
     def completed_body(self) -> bytes | None:
         """Return the body with the messages that the library lacks; None if there are none."""

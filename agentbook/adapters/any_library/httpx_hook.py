@@ -16,6 +16,7 @@ from agentbook.adapters.any_library.context import block_for_request
 from agentbook.adapters.any_library.exchange import HttpCall, StreamRelay
 from agentbook.adapters.any_library.routes import HttpRequest, needs_content
 from agentbook.adapters.any_library.wire import HttpResponse
+from agentbook.adapters.api import is_replaying
 
 
 def journaling(send: Callable[..., Any]) -> Callable[..., Any]:
@@ -24,7 +25,7 @@ def journaling(send: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(send)
     def hook(*args: Any, **options: Any) -> Any:
         block = block_for_request()
-        if block is None:
+        if block is None and not is_replaying():
             return send(*args, **options)
         request, sends = exchange.sending(send, args, options)
         if needs_content(request.url.path, request.headers):
@@ -35,7 +36,7 @@ def journaling(send: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(send)
     async def async_hook(*args: Any, **options: Any) -> Any:
         block = block_for_request()
-        if block is None:
+        if block is None and not is_replaying():
             return await send(*args, **options)
         request, sends = exchange.sending(send, args, options)
         if needs_content(request.url.path, request.headers):

@@ -17,6 +17,7 @@ from agentbook.adapters.any_library.context import block_for_request
 from agentbook.adapters.any_library.exchange import HttpCall, StreamRelay
 from agentbook.adapters.any_library.routes import HttpRequest
 from agentbook.adapters.any_library.wire import HttpResponse
+from agentbook.adapters.api import is_replaying
 
 
 def journaling(send: Callable[..., Any]) -> Callable[..., Any]:
@@ -25,7 +26,7 @@ def journaling(send: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(send)
     def hook(*args: Any, **options: Any) -> Any:
         block = block_for_request()
-        if block is None:
+        if block is None and not is_replaying():
             return send(*args, **options)
         request, sends = exchange.sending(send, args, options)
         http = HttpRequest(request.method, request.url, request.headers, _content_of(request.body or b""))

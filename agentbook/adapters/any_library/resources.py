@@ -60,7 +60,7 @@ class ProviderResources:
             reply = await work()
         except RequestFailed as failure:
             return failure
-        if _is_pending(json_object(reply.payload["body"])):
+        if is_pending(reply):
             return reply
 
         async def received() -> AdapterReply:
@@ -105,6 +105,11 @@ def _id_in(outcome: AdapterReply | RequestFailed) -> str:
             return name.rpartition("/")[2]
         case _:
             return ""
+
+
+def is_pending(reply: AdapterReply) -> bool:
+    """Return True if the reply to a poll finds its job unfinished."""
+    return _is_pending(json_object(reply.payload["body"]))
 
 
 def _is_pending(job: Json) -> bool:

@@ -1,8 +1,8 @@
-"""The model requests of a session: their recorded replies, their queued inputs, and `agentbook.record`."""
+"""The model requests of a session: their recorded replies, and their queued inputs."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -11,7 +11,6 @@ from pydantic import JsonValue
 from agentbook.adapters import as_steps
 from agentbook.adapters.as_steps import adopted_reply
 from agentbook.adapters.calls import (
-    AdapterCall,
     AdapterReply,
 )
 from agentbook.adapters.session.steps import SessionSteps, Work
@@ -37,8 +36,6 @@ from agentbook.durable.journal.records import (
     Role,
     StepValue,
 )
-from agentbook.models import Model, ModelReply, ModelRequest
-from agentbook.models.model import ToolOrigin, answering, ask, current_answering, report_reply, requesting_for
 
 
 class ModelRequests:
@@ -181,42 +178,3 @@ class ModelRequests:
 
         with suppress(ToolError):
             await self._steps.safe_step(f"failed-{self._names.label(self.turn)}", fail, operation="")
-
-
-class SessionRecording:
-    """Connects a session's requests and tool calls with `agentbook.record`."""
-
-    def __init__(self, steps: SessionSteps) -> None:
-        self._steps = steps
-        self._latest_request: Callable[[], ModelRequest | None] = lambda: None
-
-    @property
-    def _id(self) -> str:
-        return f"{self._steps.run.id}~{self._steps.names.scope}".rstrip("~/")
-
-    def replacement_for(
-        self, model: Model, stream: Callable[[str], None]
-    ) -> Callable[[ModelRequest], Awaitable[ModelReply]] | None:
-        """Return the function that answers in place of `model`, or None if no recording does."""
-        recording = answering(model)
-        if recording is model:
-            return None
-
-        async def reply(request: ModelRequest) -> ModelReply:
-            with requesting_for(self._id, self._steps.redactor):
-                recorded = await ask(recording, request, lambda _: None)
-            stream(recorded.text or "")
-            return recorded
-
-        return reply
-
-    def add(
-        self, model: Callable[[], Model], request: Callable[[], ModelRequest], reply: Callable[[], ModelReply]
-    ) -> None:
-        self._latest_request = request
-        if current_answering().on_reply is not None:
-            report_reply(self._id, self._steps.redactor, model(), request(), reply())
-
-    def origin_of(self, call: AdapterCall) -> ToolOrigin:
-        """Return what a recording needs to find a tool call: the request whose reply has asked for it."""
-        return ToolOrigin(self._id, self._steps.redactor, self._latest_request, call.id)

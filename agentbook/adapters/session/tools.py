@@ -18,7 +18,7 @@ from agentbook.adapters.calls import (
     ToolPolicy,
     on_loop,
 )
-from agentbook.adapters.session.requests import SessionRecording
+from agentbook.adapters.session.recording import SessionRecording
 from agentbook.adapters.session.steps import SessionSteps, Work
 from agentbook.agents.worker.copying import reviewer_note
 from agentbook.base import codec
@@ -72,6 +72,17 @@ class SessionTools:
         permission: str | None,
     ) -> AdapterResult:
         """Return the result of a call that needs no further approval. `name` is the full name of its step."""
+        return await self._recording.tool(name, call, partial(self._call, name, call, work, made_by, permission))
+
+    async def _call(
+        self,
+        name: str,
+        call: AdapterCall,
+        work: Work[AdapterResult],
+        made_by: Provenance | None,
+        permission: str | None,
+        origin: object,
+    ) -> AdapterResult:
         decision = self._decision(name)
         try:
             effect = as_steps.effect(call, decision)
@@ -79,7 +90,6 @@ class SessionTools:
             effect = None
             work = partial(as_steps.without_key, error)
         call = as_steps.as_approved(call, decision)
-        origin = self._recording.origin_of(call)
         run_loop = await self._steps.run_loop() if call.policy.state else self._steps.loop
         function = partial(self._call_tool, name, call, work, run_loop)
         described = replace(as_tool(self._run, call, function), origin=origin)

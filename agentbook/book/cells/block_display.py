@@ -14,6 +14,7 @@ from agentbook.base.usage import Usage
 from agentbook.book.reading.live_display import live_views
 from agentbook.book.run import Run
 from agentbook.book.waiting.front_end import KernelCell, front_end_of_caller
+from agentbook.models.model import is_replaying
 from agentbook.views.words import joined, plural
 
 _MOST_CARDS = 3
@@ -79,7 +80,8 @@ def _summary(blocks: list[RequestCounts], hidden: int) -> str:
     replayed = [usage for block in blocks for usage in block.replayed]
     sent = sum(block.sent for block in blocks)
     tokens = int(sum(usage.tokens or 0 for usage in replayed))
-    parts = [f"{plural(len(replayed), 'request')} replayed", f"{sent:,} sent"]
+    source = "from the recording" if is_replaying() else "sent"
+    parts = [f"{plural(len(replayed), 'request')} replayed", f"{sent:,} {source}"]
     if len(blocks) > 1:
         parts.insert(0, plural(len(blocks), "block"))
     if tokens:

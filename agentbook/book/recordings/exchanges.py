@@ -1,4 +1,4 @@
-"""Read and write exchanges (model requests and their replies), from a recording or a run's journal.
+"""Read and write exchanges (requests and their replies), from a recording or a run's journal.
 
 Recordings are meant for version control. Each line holds one exchange with only the new messages, and nothing
 machine-specific, so changing one reply changes one line.
@@ -7,16 +7,19 @@ machine-specific, so changing one reply changes one line.
 from __future__ import annotations
 
 import os
+import sys
 import threading
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+import time
+from collections.abc import Generator, Hashable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 from pydantic import JsonValue, ValidationError
 from pydantic_core import from_json, to_json
 
-from agentbook.base import system
+from agentbook.base import codec, system
 from agentbook.base.errors import FormatVersion, JournalError
 from agentbook.book import LoadedRun, Run
 from agentbook.book.run import as_loaded
@@ -26,9 +29,11 @@ from agentbook.history.model_requests import serialized
 from agentbook.history.run_history import History
 from agentbook.models import Message, ModelReply, ModelRequest, ToolMessage, UserMessage
 from agentbook.models.messages import restored, stored
+from agentbook.models.model import BlockCall
 
 VERSION = 1
 _HEADER = "agentbook recording"
+_LOCK_POLL_SECONDS = 0.005
 _writing = threading.Lock()
 
 Json = dict[str, JsonValue]
@@ -48,30 +53,117 @@ class Exchange:
         return [*self.request.messages, self.reply.message()]
 
 
-def add(path: Path, exchange: Exchange) -> None:
-    """Store an exchange in a recording, replacing any earlier one at the same position in the same run."""
-    with _writing:
-        exchanges = read(path) if path.exists() else []  # a child process of the crash simulator may have added some
-        places = [_place(other) for other in exchanges]
-        if _place(exchange) in places:
-            index = places.index(_place(exchange))
-            if exchanges[index] == exchange:
-                return  # a replayed turn reports the same exchange again
-            exchanges[index] = exchange
+@dataclass(frozen=True, slots=True)
+class BlockExchange:
+    """One HTTP request or tool call of a block. The only key of `outcome` is its kind, such as ``reply``."""
+
+    call: BlockCall
+    outcome: Json
+
+    @property
+    def run(self) -> str:
+        return self.call.run
+
+
+AnyExchange = Exchange | BlockExchange
+
+
+class RecordingFile:
+    """A recording that is being written, perhaps by several processes. Thread-safe."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._exchanges: list[AnyExchange] = []
+        self._places: dict[Hashable, int] = {}
+        self._version: object = None
+
+    def exchanges(self) -> list[AnyExchange]:
+        if not self._path.exists():
+            return []
+        with self._current():
+            return list(self._exchanges)
+
+    def add(self, exchange: AnyExchange) -> None:
+        """Store an exchange, replacing any earlier one at the same position in the same run."""
+        with self._current():
+            place = _place(exchange)
+            exchange = _as_stored(exchange)
+            index = self._places.get(place)
+            if index is not None:
+                self._replace(index, exchange)
+            elif isinstance(exchange, BlockExchange) or exchange not in self._exchanges:
+                self._places[place] = len(self._exchanges)
+                self._append(exchange)
+
+    def _append(self, exchange: AnyExchange) -> None:
+        self._exchanges.append(exchange)
+        if len(self._exchanges) == 1:
+            self._rewrite()
+            return
+        with self._path.open("ab", buffering=0) as file:  # in one write, because the process may be killed
+            file.write(_line(self._exchanges, len(self._exchanges) - 1))
+
+    def _replace(self, index: int, exchange: AnyExchange) -> None:
+        earlier = self._exchanges[index]
+        if earlier == exchange or (_is_failure(exchange) and not _is_failure(earlier)):
+            return
+        self._exchanges[index] = exchange
+        self._rewrite()
+
+    def _rewrite(self) -> None:
+        lines = [_line(self._exchanges, at) for at in range(len(self._exchanges))]
+        unfinished = self._path.with_name(f"{self._path.name}.part")
+        unfinished.write_bytes(b"".join([to_json({_HEADER: VERSION}) + b"\n", *lines]))
+        system.replace(unfinished, self._path)
+
+    @contextmanager
+    def _current(self) -> Generator[None]:
+        """Keep other writers away, and read what they have written."""
+        with _writing, _locked(self._path.with_name(f"{self._path.name}.lock")):
+            version = self._version
+            self._version = None  # after a failed write, the file is read again
+            if version != self._stamp():
+                self._exchanges = read(self._path) if self._path.exists() else []
+                self._places = {_place(exchange): index for index, exchange in enumerate(self._exchanges)}
+            yield
+            self._version = self._stamp()
+
+    def _stamp(self) -> tuple[int, ...]:
+        if not self._path.exists():
+            return ()
+        found = self._path.stat()
+        return found.st_ino, found.st_size, found.st_mtime_ns
+
+
+@contextmanager
+def _locked(path: Path) -> Generator[None]:
+    """Hold a lock file, and remove it afterwards: it is in a folder that the user commits."""
+    while True:
+        descriptor = system.lock(path)
+        if descriptor is None:
+            time.sleep(_LOCK_POLL_SECONDS)
+        elif os.fstat(descriptor).st_nlink:
+            break
         else:
-            exchanges.append(exchange)
-        unfinished = path.with_name(f"{path.name}.{os.getpid()}.part")
-        unfinished.write_bytes(b"".join(to_json(line) + b"\n" for line in _lines(exchanges)))
-        system.replace(unfinished, path)
+            os.close(descriptor)  # its holder has just removed it
+    try:
+        yield
+    finally:
+        if sys.platform != "win32":
+            path.unlink()
+        os.close(descriptor)
+        if sys.platform == "win32":
+            with suppress(OSError):  # the next writer has opened it
+                path.unlink()
 
 
-def is_recording(path: Path) -> bool:
+def is_recording_file(path: Path) -> bool:
     with path.open("rb") as file:
         return _HEADER.encode() in file.readline(100)
 
 
-def read(path: Path) -> list[Exchange]:
-    found: list[Exchange] = []
+def read(path: Path) -> list[AnyExchange]:
+    found: list[AnyExchange] = []
     for number, text in enumerate(path.read_bytes().splitlines(), start=1):
         try:
             line = cast("Json", from_json(text))
@@ -81,42 +173,98 @@ def read(path: Path) -> list[Exchange]:
                         f"{path} has format version {line[_HEADER]!r}, but this agentbook reads version {VERSION}."
                     )
                 continue
-            found.append(_exchange(line, found))
-        except (ValueError, KeyError, TypeError, IndexError, ValidationError):
+            found.append(_block_exchange(line, found) if "outcome" in line else _exchange(line, found))
+        except (ValueError, KeyError, TypeError, IndexError, AttributeError, ValidationError):
             raise JournalError(f"{path}, line {number}: the file is not a recording, or is corrupt.") from None
     return found
 
 
-def _place(exchange: Exchange) -> tuple[str, int]:
-    return exchange.run, exchange.request.replies
+def _place(exchange: AnyExchange) -> Hashable:
+    if isinstance(exchange, Exchange):
+        return exchange.run, exchange.request.replies
+    # A block keeps its id after an edit, and a notebook may run both versions.
+    return exchange.run, codec.digest(exchange.call.request), exchange.call.number
 
 
-def _lines(exchanges: list[Exchange]) -> Iterator[Json]:
-    yield {_HEADER: VERSION}
-    for at, exchange in enumerate(exchanges):
-        line: Json = {"run": exchange.run, "model": exchange.model}
-        messages = exchange.request.messages
-        preamble = exchange.request.preamble
-        before = next((n for n in reversed(range(at)) if _continues(exchanges[n], exchange)), None)
-        if before is not None:
-            line["after"] = before
-            messages = messages[len(exchanges[before].after) :]
-        if before is None or exchanges[before].request.preamble != preamble:
-            line["told"] = preamble
-        reply = cast("JsonValue", exchange.reply.model_dump(mode="json"))
-        yield {**line, "messages": stored(messages), "reply": reply}
+def _as_stored(exchange: AnyExchange) -> AnyExchange:
+    if isinstance(exchange, BlockExchange):
+        return exchange
+    return replace(exchange, request=exchange.request.model_copy(update={"removed_replies": 0}))
 
 
-def _continues(earlier: Exchange, later: Exchange) -> bool:
-    after = earlier.after
-    return earlier.run == later.run and later.request.messages[: len(after)] == after
+def _is_failure(exchange: AnyExchange) -> bool:
+    return isinstance(exchange, BlockExchange) and "failure" in exchange.outcome
 
 
-def _exchange(line: Json, before: list[Exchange]) -> Exchange:
+def _line(exchanges: list[AnyExchange], at: int) -> bytes:
+    exchange = exchanges[at]
+    earlier = ((n, exchanges[n]) for n in reversed(range(at)) if exchanges[n].run == exchange.run)
+    if isinstance(exchange, Exchange):
+        return to_json(_model_line(exchange, earlier)) + b"\n"
+    return to_json(_block_line(exchange, earlier)) + b"\n"
+
+
+def _model_line(exchange: Exchange, earlier: Iterable[tuple[int, AnyExchange]]) -> Json:
+    line: Json = {"run": exchange.run, "model": exchange.model}
+    messages = exchange.request.messages
+    preamble = exchange.request.preamble
+    earlier_preamble = None
+    for index, other in earlier:
+        if isinstance(other, Exchange) and messages[: len(other.after)] == other.after:
+            line["after"] = index
+            messages = messages[len(other.after) :]
+            earlier_preamble = other.request.preamble
+            break
+    if preamble != earlier_preamble:
+        line["told"] = preamble
+    reply = cast("JsonValue", exchange.reply.model_dump(mode="json"))
+    return {**line, "messages": stored(messages), "reply": reply}
+
+
+def _block_line(exchange: BlockExchange, earlier: Iterable[tuple[int, AnyExchange]]) -> Json:
+    line: Json = {"run": exchange.run, "request": exchange.call.request}
+    for index, other in earlier:
+        appended = isinstance(other, BlockExchange) and _appended(other.call.request, exchange.call.request)
+        if appended:
+            line = {"run": exchange.run, "after": index, "appended": appended}
+            break
+    if exchange.call.number:
+        line["number"] = exchange.call.number
+    return {**line, "outcome": exchange.outcome}
+
+
+def _appended(earlier: Json, later: Json) -> Json:
+    """Return the new items of each list, if two requests differ in nothing else. Otherwise return no fields."""
+    if earlier.keys() != later.keys():
+        return {}
+    appended: Json = {}
+    for name, value in later.items():
+        before = earlier[name]
+        if not (isinstance(before, list) and isinstance(value, list) and len(before) < len(value)):
+            if not codec.equal(before, value):
+                return {}
+        elif codec.equal(before, value[: len(before)]):
+            appended[name] = value[len(before) :]
+        else:
+            return {}
+    return appended
+
+
+def _block_exchange(line: Any, before: list[AnyExchange]) -> BlockExchange:
+    if "after" in line:
+        request: Any = dict(cast("BlockExchange", before[line["after"]]).call.request)
+        for name, items in line["appended"].items():
+            request[name] = request[name] + items
+    else:
+        request = dict(line["request"])
+    return BlockExchange(BlockCall(line["run"], request, line.get("number", 0)), dict(line["outcome"]))
+
+
+def _exchange(line: Json, before: list[AnyExchange]) -> Exchange:
     messages = restored(line["messages"])
     preamble = line.get("told")
     if "after" in line:
-        earlier = before[cast("int", line["after"])]
+        earlier = cast("Exchange", before[cast("int", line["after"])])
         messages = [*earlier.after, *messages]
         if preamble is None:
             preamble = earlier.request.preamble

@@ -21,7 +21,7 @@ from agentbook.base.errors import ConfigError, NotRecorded
 from agentbook.base.ids import BOOK_PREFIX, root_of
 from agentbook.book import LoadedRun, Run
 from agentbook.book.reading.export import load
-from agentbook.book.recordings.exchanges import Exchange, is_recording, read, recorded_in
+from agentbook.book.recordings.exchanges import AnyExchange, Exchange, is_recording_file, read, recorded_in
 from agentbook.models import Message, ModelReply, ModelRequest, ToolMessage
 from agentbook.models.model import RECORDED, as_recorded, requesting_run
 from agentbook.models.plain_values import as_read
@@ -33,6 +33,7 @@ _MAX_LINES = 12
 _MAX_WIDTH = 200
 
 Payload = TypeVar("Payload", ModelRequest, ModelReply)
+Found = TypeVar("Found", bound=AnyExchange)
 
 _HOW_TO_RECORD = "To record again, run it once with the live model and export that run with `run.export(path)`."
 
@@ -72,7 +73,8 @@ class RecordedModel:
         else:
             file = Path(source)
             self.source = str(source)
-            exchanges = read(file) if is_recording(file) else recorded_in(load(file))
+            found = read(file) if is_recording_file(file) else recorded_in(load(file))
+            exchanges = [exchange for exchange in found if isinstance(exchange, Exchange)]
         if not exchanges:
             raise ConfigError(f"Nothing to replay: {self.source} contains no model reply of an agent.")
         self.name = name or f"{exchanges[0].model.removesuffix(RECORDED)}{RECORDED}"
@@ -105,7 +107,7 @@ class Replies:
         self._advice = advice
         self._strict = strict
         self._roots = list(dict.fromkeys(exchange.run.partition("~")[0] for exchange in exchanges))
-        self._asked: dict[tuple[str, str], list[str]] = {}
+        self._choice = RunChoice()
 
     @cached_property
     @codec.untrusted()
@@ -158,24 +160,12 @@ class Replies:
         for root in roots:
             key = _match_key(request, root)
             if key in self._by_key:
-                return self._choose(key, run)
+                return self._choice.among(self._by_key[key], key, run)
         if not self._strict:
             exchange = self._next(request, run)
             if exchange is not None:
                 return exchange
         raise self._not_recorded(request, run)
-
-    def _choose(self, key: str, run: str) -> Exchange:
-        """Choose among exchanges with identical requests: by run id, then by sub-agent path, then in recorded order."""
-        found = self._by_key[key]
-        mine = [exchange for exchange in found if exchange.run == run]
-        if mine:
-            return mine[-1]
-        near = [exchange for exchange in found if _child_path(exchange.run) == _child_path(run)] or found
-        asked = self._asked.setdefault((key, _child_path(run)), [])
-        if run not in asked:
-            asked.append(run)
-        return near[min(asked.index(run), len(near) - 1)]
 
     def _next(self, request: ModelRequest, run: str) -> Exchange | None:
         reply_to = [exchange for exchange in self._as_in(run, request) if exchange.request.replies == request.replies]
@@ -212,6 +202,29 @@ class Replies:
         )
 
 
+class RunChoice:
+    """Chooses among the exchanges of several recorded runs that have made the same request."""
+
+    def __init__(self) -> None:
+        self._asked: dict[tuple[str, str], list[str]] = {}
+        self._followed: dict[str, str] = {}
+
+    def among(self, found: list[Found], key: str, run: str) -> Found:
+        """Choose by run id, then the recorded run that has answered before, then by sub-agent path and order."""
+        for recorded_run in (run, self._followed.get(run)):
+            own = [exchange for exchange in found if exchange.run == recorded_run]
+            if own:
+                return own[-1]
+        near = [exchange for exchange in found if _child_path(exchange.run) == _child_path(run)] or found
+        asked = self._asked.setdefault((key, _child_path(run)), [])
+        if run not in asked:
+            asked.append(run)
+        chosen = near[min(asked.index(run), len(near) - 1)]
+        if run:
+            self._followed[run] = chosen.run
+        return chosen
+
+
 def _child_path(run: str) -> str:
     return run.partition("~")[2]
 
@@ -219,27 +232,40 @@ def _child_path(run: str) -> str:
 def _match_key(request: ModelRequest, run: str) -> str:
     """Serialize a request for comparison, masking the book and run ids in idempotency keys."""
     text = codec.canonical(codec.encode(request.model_dump(), "request")).decode("utf-8", "surrogatepass")
+    return masked_keys(text, run)
+
+
+def masked_keys(text: str, run: str) -> str:
     return _keys_of(run).sub("<run>", text) if run else text
 
 
-def _renamed(payload: Payload, old: str, new: str, book: str) -> Payload:
-    if not old or not new:
-        return payload
+def renamed_keys(text: str, old: str, new: str, book: str) -> str:
+    """Give the idempotency keys of run `old` the id of run `new`, and the prefix `book` if they have one."""
 
     def new_prefix(key: re.Match[str]) -> str:
         if key[1]:  # the recorded key names its book
             return book + root_of(new)
         return root_of(new)
 
+    return _keys_of(old).sub(new_prefix, text)
+
+
+def book_in(text: str, run: str) -> str:
+    return max(_keys_of(run).findall(text), default="")
+
+
+def _renamed(payload: Payload, old: str, new: str, book: str) -> Payload:
+    if not old or not new:
+        return payload
     text = to_json(payload).decode()
-    renamed = _keys_of(old).sub(new_prefix, text)
+    renamed = renamed_keys(text, old, new, book)
     if renamed == text:
         return payload
     return type(payload).model_validate(from_json(renamed))
 
 
 def _book_in(request: ModelRequest, run: str) -> str:
-    return max(_keys_of(run).findall(to_json(request).decode()), default="")
+    return book_in(to_json(request).decode(), run)
 
 
 def _keys_of(run: str) -> re.Pattern[str]:

@@ -6,25 +6,35 @@ For tools the recording is an interceptor, and for models a substitute model (in
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from os import PathLike
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 from pydantic import JsonValue
 
+from agentbook.agents.authoring import Handler, Runnable
 from agentbook.base import codec
+from agentbook.base.codec.exceptions import error_from_stored
 from agentbook.base.errors import ConfigError, NotRecorded, OutcomeUnknown, ToolError
-from agentbook.book.recordings.exchanges import Exchange, add, read
+from agentbook.base.ids import root_of
+from agentbook.book import LoadedRun
+from agentbook.book.recordings import environment
+from agentbook.book.recordings.block_outcomes import BlockOutcomes
+from agentbook.book.recordings.exchanges import AnyExchange, BlockExchange, Exchange, Json, RecordingFile, read
 from agentbook.book.recordings.recorded_model import RecordedModel, Replies
+from agentbook.book.recordings.replayer import differences
+from agentbook.book.runtime.loop_thread import call_on_user_loop
 from agentbook.durable.calls.gate import Halt, NewCall, NewStep, NewToolCall, Use
-from agentbook.models import Model, ModelReply, ModelRequest, ScriptedModel
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.models import Model, ModelReply, ModelRequest, ScriptedModel, ToolMessage
 from agentbook.models.model import (
     FORCED,
     RECORDED,
     Answering,
+    BlockCall,
     ToolOrigin,
     requesting_for,
     requesting_run,
@@ -38,8 +48,9 @@ _SOURCE = "recording"
 def record(path: str | PathLike[str] | None, *, recorded: bool = False, tools: Iterable[str] = ()) -> Models:
     """Record the replies of live models to a file, or replay them from it.
 
-    Applies to every model in this process except scripted ones, from the next request on. Commit the file next to your
-    notebook or test, which can then run with ``recorded=True`` without an API key or network.
+    Applies to `Agent`, Pydantic AI, `journaled` blocks and `FunctionAgent` in this process, from the next request on.
+    Scripted models are left out. Commit the file next to your notebook or test, which can then run with
+    ``recorded=True`` without an API key or network. A replay gives unset key variables a placeholder.
 
     Args:
         path: The recording file. Existing content is kept; delete the file to start again. None stops recording.
@@ -68,6 +79,7 @@ def record(path: str | PathLike[str] | None, *, recorded: bool = False, tools: I
     if path is None:
         if forced:
             raise ConfigError(f"{FORCED}=recorded needs a recording. Pass its path to agentbook.record().")
+        environment.restore()
         mode = Answering()
         set_answering(mode)
         return Models(mode.description)
@@ -75,8 +87,13 @@ def record(path: str | PathLike[str] | None, *, recorded: bool = False, tools: I
     if isinstance(tools, str):
         tools = [tools]
     names = frozenset(tools)
-    mode = _recorded(file, names) if recorded or forced else _live(file.absolute(), names)
-    set_answering(replace(mode, set_up=partial(record, file.absolute(), recorded=recorded, tools=names)))
+    if recorded or forced:
+        mode = _recorded(file, names)
+        environment.fill()
+    else:
+        mode = _live(file.absolute(), names)
+        environment.restore()
+    set_answering(replace(mode, tools=names, set_up=partial(record, file.absolute(), recorded=recorded, tools=names)))
     return Models(mode.description)
 
 
@@ -97,10 +114,9 @@ def _recorded(file: Path, tools: frozenset[str]) -> Answering:
         )
     advice = f"To record again, run it once with the live model: agentbook.record({file.name!r}) without `recorded`."
     found = read(file)
-    replies = Replies(found, file.name, advice)
-    offered: set[str] = set()
-    for exchange in found:
-        offered.update(tool.name for tool in exchange.request.tools)
+    replies = Replies([exchange for exchange in found if isinstance(exchange, Exchange)], file.name, advice)
+    outcomes = BlockOutcomes([exchange for exchange in found if isinstance(exchange, BlockExchange)], file.name, advice)
+    offered = {name for exchange in found for name in _tools_in(exchange)}
     unknown = tools - offered
     if unknown:  # after a typo, the intended tool would run for real
         raise ConfigError(
@@ -112,16 +128,48 @@ def _recorded(file: Path, tools: frozenset[str]) -> Answering:
             return model
         return _FromRecording(model.name, replies)
 
-    description = f"recorded · {plural(len(found), 'answer')} from {file.name}, no key and no network"
+    description = f"recorded · {_answers(found)} from {file.name}, no key and no network"
     if tools:
         live_tools = _names(offered - tools) or "none"
         description += f" · tools from the recording: {_names(tools)} · tools that run: {live_tools}"
-    return Answering(instead, description=description, interceptor=partial(_recorded_result, replies, tools))
+    interceptor = partial(_recorded_result, replies, outcomes, tools)
+    return Answering(instead, outcome_of=outcomes.outcome_of, description=description, interceptor=interceptor)
 
 
-def _recorded_result(replies: Replies, tools: frozenset[str], call: NewCall) -> Use | Halt | None:
+def _tools_in(exchange: AnyExchange) -> Iterator[str]:
+    """Yield the names of the tools that an exchange offers or calls."""
+    if isinstance(exchange, Exchange):
+        yield from (tool.name for tool in exchange.request.tools)
+    elif "tool" in exchange.call.request:
+        yield str(exchange.call.request["tool"])
+    else:
+        yield from _declared_names(exchange.call.request.get("tools"))
+
+
+def _declared_names(declarations: JsonValue) -> Iterator[str]:
+    """Yield the names in the declarations of tools, which each provider nests in its own way."""
+    match declarations:
+        case {"name": str(name)}:
+            yield name
+        case dict():
+            yield from _declared_names(list(declarations.values()))
+        case list():
+            for declaration in declarations:
+                yield from _declared_names(declaration)
+        case _:
+            pass
+
+
+def _answers(found: Iterable[AnyExchange]) -> str:
+    count = sum(isinstance(exchange, Exchange) or "route" in exchange.call.request for exchange in found)
+    return plural(count, "answer")
+
+
+def _recorded_result(
+    replies: Replies, outcomes: BlockOutcomes, tools: frozenset[str], call: NewCall
+) -> Use | Halt | None:
     origin = call.origin
-    if call.name not in tools or not isinstance(origin, ToolOrigin):
+    if call.name not in tools or not isinstance(origin, ToolOrigin | BlockCall):
         return None
     if _uses_state(call):
         return Halt(
@@ -133,16 +181,30 @@ def _recorded_result(replies: Replies, tools: frozenset[str], call: NewCall) -> 
     if isinstance(call, NewToolCall) and call.approval is not None:
         return None  # a call that needs approval passes the gate again once it is approved
     try:
-        with requesting_for(origin.run, origin.redactor):
-            result = replies.result(origin.request(), origin.call, call.name)
+        with codec.untrusted():
+            if isinstance(origin, BlockCall):
+                return _use_of_outcome(outcomes.outcome_of(origin))
+            with requesting_for(origin.run, origin.redactor):
+                return _use_of_message(replies.result(origin.request(), origin.call, call.name))
     except NotRecorded as error:
         return Halt(error)
+
+
+def _use_of_message(result: ToolMessage) -> Use:
     if result.error is not None:
         return Use(error=ToolError(result.error.type, result.error.message), source=_SOURCE)
     if result.interrupted is not None:
         return Use(error=OutcomeUnknown(result.interrupted.cause), source=_SOURCE)
-    with codec.untrusted():
-        return Use(codec.decode(cast("JsonValue", result.output)), source=_SOURCE)
+    return Use(codec.decode(cast("JsonValue", result.output)), source=_SOURCE)
+
+
+def _use_of_outcome(outcome: Any) -> Use:
+    if "raised" in outcome:
+        return Use(error=error_from_stored(outcome["raised"]), source=_SOURCE)
+    result = outcome["result"]
+    if "error" in result:
+        return Use(error=ToolError(result["error"]["type"], result["error"]["message"]), source=_SOURCE)
+    return Use(codec.decode(result["output"]), source=_SOURCE)
 
 
 def _uses_state(call: NewCall) -> bool:
@@ -163,16 +225,30 @@ class _FromRecording:
 
 
 def _live(file: Path, tools: frozenset[str]) -> Answering:
+    recording = RecordingFile(file)
+    seen: set[str] = set()
+
     def on_reply(run: str, model: Model, request: ModelRequest, reply: ModelReply) -> None:
+        seen.add(root_of(run))
         # Tool results are stored in the following request, so record it whatever the model is.
         if not isinstance(model, ScriptedModel | RecordedModel) or any(spec.name in tools for spec in request.tools):
-            add(file, Exchange(run, model.name, request, reply))
+            recording.add(Exchange(run, model.name, request, reply))
 
-    found = read(file) if file.exists() else []
+    def on_outcome(call: BlockCall, outcome: Json) -> None:
+        seen.add(root_of(call.run))
+        recording.add(BlockExchange(call, outcome))
+
+    def on_attach(run: LoadedRun, code: Runnable, redactor: Redactor) -> None:
+        # A replay reports each reply again. That of a handler could repeat an effect that bypasses the journal.
+        if run.id not in seen and not isinstance(code, Handler):
+            seen.add(run.id)
+            call_on_user_loop(partial(differences, run, code, strict=False, redactor=redactor))
+
+    found = recording.exchanges()
     description = f"live · each answer is written to {file.name}"
     if found:
-        description += f", which holds {plural(len(found), 'answer')}"
-    return Answering(on_reply=on_reply, description=description)
+        description += f", which holds {_answers(found)}"
+    return Answering(on_reply=on_reply, on_outcome=on_outcome, on_attach=on_attach, description=description)
 
 
 def _names(tools: Iterable[str]) -> str:

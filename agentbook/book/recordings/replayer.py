@@ -69,13 +69,13 @@ class _RecordedTurn(NamedTuple):
         return None
 
 
-async def differences(run: LoadedRun, code: Runnable, *, strict: bool) -> list[str]:
+async def differences(run: LoadedRun, code: Runnable, *, strict: bool, redactor: Redactor | None = None) -> list[str]:
     """Replay a run and its sub-agents on a `UserLoop`, and describe the first difference in each turn.
 
     With `strict`, model requests and checkpoints must also match. Equal differences are merged.
     """
     places: dict[str, list[str]] = {}
-    async for place, text in _Comparison(run, strict=strict).drifts(run, code):
+    async for place, text in _Comparison(run, redactor, strict=strict).drifts(run, code):
         places.setdefault(text, []).append(place)
     lines: list[str] = []
     for text, (first, *more) in places.items():
@@ -87,12 +87,12 @@ async def differences(run: LoadedRun, code: Runnable, *, strict: bool) -> list[s
 class _Comparison:
     """The dry runs of one recorded run and its sub-agents."""
 
-    def __init__(self, root: LoadedRun, *, strict: bool) -> None:
+    def __init__(self, root: LoadedRun, redactor: Redactor | None, *, strict: bool) -> None:
         self._strict = strict
         self._settings = replace(Settings.from_environment(), max_calls=sys.maxsize)
         self._names = Names(self._settings.namespace)
         # Secrets are redacted in the recording, so the current values are redacted before they are compared.
-        self._redactor = Redactor(self._settings.secrets)
+        self._redactor = redactor or Redactor(self._settings.secrets)
         self._model: RecordedModel | None = None
         if strict:
             with suppress(ConfigError):  # without a recorded reply, there is no request to compare

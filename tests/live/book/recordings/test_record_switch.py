@@ -20,19 +20,13 @@ from agentbook.base.errors import ConfigError, JournalError, NotRecorded, RunHal
 from agentbook.history.previews import PreviewSender
 from agentbook.testing import assert_replays
 
+pytestmark = pytest.mark.usefixtures("live_afterwards")
+
 
 @tool(replay="safe")
 async def search(query: str) -> list[str]:
     """Orders that match."""
     return [f"{query}-1"]
-
-
-@pytest.fixture(autouse=True)
-def _live_again(monkeypatch):
-    monkeypatch.delenv("AGENTBOOK_MODELS", raising=False)
-    yield
-    monkeypatch.undo()
-    agentbook.record(None)
 
 
 def asked(book, run_id):

@@ -1,0 +1,178 @@
+"""Connect a session's requests and tool calls with `agentbook.record` (internals/adapters.md, Recordings)."""
+
+from __future__ import annotations
+
+import itertools
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Generator, Mapping
+from contextlib import contextmanager
+from typing import Any, Literal, cast
+
+from pydantic import JsonValue
+
+from agentbook.adapters.calls import AdapterCall, AdapterResult
+from agentbook.adapters.session.steps import SessionSteps
+from agentbook.base import codec
+from agentbook.base.errors import NotStarted
+from agentbook.models import Model, ModelReply, ModelRequest
+from agentbook.models.model import (
+    BlockCall,
+    ToolOrigin,
+    answering,
+    ask,
+    current_answering,
+    is_recording,
+    is_replaying,
+    report_reply,
+    requesting_for,
+)
+from agentbook.models.plain_values import as_json
+
+Json = dict[str, JsonValue]
+Work = Callable[[object], Awaitable[AdapterResult]]
+
+OutcomeKind = Literal["reply", "result", "raised", "pending", "failure"]
+
+
+class SessionRecording:
+    """The recording of a loop whose requests are `ModelRequest` objects. These also hold the results of its tools."""
+
+    def __init__(self, steps: SessionSteps) -> None:
+        self._steps = steps
+        self._latest_request: Callable[[], ModelRequest | None] = lambda: None
+        self._replies = -1
+
+    @property
+    def run(self) -> str:
+        """The session's name in the recording. It is final once the invocation has begun."""
+        return f"{self._steps.run.id}~{self._steps.names.scope}".rstrip("~/")
+
+    def replacement_for(
+        self, model: Model, stream: Callable[[str], None]
+    ) -> Callable[[ModelRequest], Awaitable[ModelReply]] | None:
+        """Return the function that answers in place of `model`, or None if no recording does."""
+        recording = answering(model)
+        if recording is model:
+            return None
+
+        async def reply(request: ModelRequest) -> ModelReply:
+            with requesting_for(self.run, self._steps.redactor):
+                recorded = await ask(recording, request, lambda _: None)
+            stream(recorded.text or "")
+            return recorded
+
+        return reply
+
+    def add(
+        self, model: Callable[[], Model], request: Callable[[], ModelRequest], reply: Callable[[], ModelReply]
+    ) -> None:
+        self._latest_request = request
+        if not is_recording():
+            return
+        sent = request()
+        # A history that a hook has trimmed must not take the place of an earlier request with as many replies.
+        self._replies = max(sent.replies, self._replies + 1)
+        sent = sent.model_copy(update={"removed_replies": self._replies - sent.replies})
+        report_reply(self.run, self._steps.redactor, model(), sent, reply())
+
+    async def tool(self, name: str, call: AdapterCall, work: Work) -> AdapterResult:
+        """Make the call of step `name`. `work` takes what the recording's interceptor needs to find that call."""
+        return await work(ToolOrigin(self.run, self._steps.redactor, self._latest_request, call.id))
+
+
+class BlockRecording(SessionRecording):
+    """The recording of a loop of which only the HTTP requests and the tool calls are visible.
+
+    A request shows a tool's result only as the loop has formatted it, so the results have lines of their own.
+    """
+
+    def __init__(self, steps: SessionSteps) -> None:
+        super().__init__(steps)
+        self._numbers: defaultdict[str, set[int]] = defaultdict(set)
+
+    @property
+    def is_active(self) -> bool:
+        return is_recording() or is_replaying()
+
+    @contextmanager
+    def call(self, describe: Callable[[], Mapping[str, object]]) -> Generator[RecordedCall]:
+        """Number a call among the equal ones of this execution. Without a final outcome, its number is reused.
+
+        Args:
+            describe: returns what identifies the call. It is asked again later, when a steer may have been added.
+        """
+        taken = self._numbers[codec.digest(self.serialized(describe()))]
+        number = next(number for number in itertools.count() if number not in taken)
+        taken.add(number)
+        call = RecordedCall(self, describe, number)
+        try:
+            yield call
+        finally:
+            if not call.is_final:
+                taken.discard(number)
+
+    def serialized(self, fields: Mapping[str, object]) -> Json:
+        return cast("Json", self._steps.redactor.value(codec.encode(fields)))
+
+    async def tool(self, name: str, call: AdapterCall, work: Work) -> AdapterResult:
+        if not self.is_active:
+            return await work(None)
+        # No model reads what the loop's own code calls, such as a login, so that is not committed unasked.
+        is_kept = not isinstance(call.position, str) or call.name in current_answering().tools
+        with self.call(lambda: {"tool": call.name, "id": call.id, "input": as_json(call.input)}) as recorded:
+            try:
+                result = await work(recorded.identity)
+            except NotStarted:
+                raise
+            except Exception:
+                step = self._steps.run.facts.steps.get(name)
+                if is_kept and step and step.error and step.error.raised:
+                    recorded.add("raised", codec.Encoded(step.error.raised))
+                raise
+            if is_kept:
+                recorded.add("result", _without_note(result))
+            return result
+
+
+class RecordedCall:
+    """One request or tool call of a block.
+
+    Attributes:
+        is_final: True once it has an outcome that a retry or another poll will not replace.
+    """
+
+    def __init__(self, recording: BlockRecording, describe: Callable[[], Mapping[str, object]], number: int) -> None:
+        self.is_final = False
+        self._recording = recording
+        self._describe = describe
+        self._number = number
+
+    @property
+    def identity(self) -> BlockCall:
+        return BlockCall(self._recording.run, self._recording.serialized(self._describe()), self._number)
+
+    def recorded_outcome(self) -> dict[str, Any] | None:
+        """Return what `add` has written, by its kind, or None if the provider may answer.
+
+        Raises:
+            NotRecorded: the recording lacks this call.
+            ConfigError: only a recording may answer, but none is selected.
+        """
+        outcome = current_answering().outcome_of(self.identity)
+        with codec.untrusted():
+            return cast("dict[str, Any] | None", codec.decode(outcome))
+
+    def add(self, kind: OutcomeKind, value: object) -> None:
+        """Note the call's outcome, and write it to the recording if one is being made."""
+        self.is_final = kind not in ("pending", "failure")
+        on_outcome = current_answering().on_outcome
+        if on_outcome is not None:
+            on_outcome(self.identity, self._recording.serialized({kind: value}))
+
+
+def _without_note(result: AdapterResult) -> dict[str, object]:
+    """Return a result without the note of its reviewer, who will be asked again."""
+    if result.error is None:
+        return {"output": result.output}
+    message = result.error.message.removeprefix(f"{result.note}\n")
+    return {"error": {"type": result.error.type, "message": message}}
