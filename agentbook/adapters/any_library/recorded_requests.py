@@ -104,6 +104,9 @@ def _described(outgoing: Outgoing) -> Json:
     """Return what identifies a request as it is sent, with its body's fields at the top, where an error names them."""
     identity: Any = outgoing.identity
     (method, path, query), body, *earlier_parts = identity
+    if outgoing.insertions:
+        sent = outgoing.completed
+        body = sent.format.comparable({**sent.body, sent.format.history: sent.items})
     route = f"{method} {path}"
     if query:
         route += "?" + "&".join(map("=".join, query))
@@ -111,8 +114,6 @@ def _described(outgoing: Outgoing) -> Json:
     for name in ("route", "tool"):  # the recording's own fields
         if name in fields:
             fields[f"body.{name}"] = fields.pop(name)
-    if outgoing.insertions:
-        fields[outgoing.request.format.history] = outgoing.completed.items
     if any(earlier_parts):
         fields["parts"] = earlier_parts[0]
     return {"route": route, **fields}

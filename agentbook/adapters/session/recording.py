@@ -111,7 +111,7 @@ class BlockRecording(SessionRecording):
             if not call.is_final:
                 taken.discard(number)
 
-    def serialized(self, fields: Mapping[str, object]) -> Json:
+    def serialized(self, fields: object) -> Json:
         return cast("Json", self._steps.redactor.value(codec.encode(fields)))
 
     async def tool(self, name: str, call: AdapterCall, work: Work) -> AdapterResult:
@@ -119,7 +119,7 @@ class BlockRecording(SessionRecording):
             return await work(None)
         # No model reads what the loop's own code calls, such as a login, so that is not committed unasked.
         is_kept = not isinstance(call.position, str) or call.name in current_answering().tools
-        with self.call(lambda: {"tool": call.name, "id": call.id, "input": as_json(call.input)}) as recorded:
+        with self.call(lambda: {"tool": call.name, "input": as_json(call.input), "id": call.id}) as recorded:
             try:
                 result = await work(recorded.identity)
             except NotStarted:
@@ -167,7 +167,7 @@ class RecordedCall:
         self.is_final = kind not in ("pending", "failure")
         on_outcome = current_answering().on_outcome
         if on_outcome is not None:
-            on_outcome(self.identity, self._recording.serialized({kind: value}))
+            on_outcome(self.identity, {kind: self._recording.serialized(value)})
 
 
 def _without_note(result: AdapterResult) -> dict[str, object]:

@@ -89,11 +89,14 @@ class RecordingFile:
             place = _place(exchange)
             exchange = _as_stored(exchange)
             index = self._places.get(place)
-            if index is not None:
-                self._replace(index, exchange)
-            elif isinstance(exchange, BlockExchange) or exchange not in self._exchanges:
+            if exchange in self._exchanges:
+                return  # a replayed turn reports the same exchange again
+            if index is None:
                 self._places[place] = len(self._exchanges)
                 self._append(exchange)
+            elif _is_failure(self._exchanges[index]) or not _is_failure(exchange):
+                self._exchanges[index] = exchange
+                self._rewrite()
 
     def _append(self, exchange: AnyExchange) -> None:
         self._exchanges.append(exchange)
@@ -102,13 +105,6 @@ class RecordingFile:
             return
         with self._path.open("ab", buffering=0) as file:  # in one write, because the process may be killed
             file.write(_line(self._exchanges, len(self._exchanges) - 1))
-
-    def _replace(self, index: int, exchange: AnyExchange) -> None:
-        earlier = self._exchanges[index]
-        if earlier == exchange or (_is_failure(exchange) and not _is_failure(earlier)):
-            return
-        self._exchanges[index] = exchange
-        self._rewrite()
 
     def _rewrite(self) -> None:
         lines = [_line(self._exchanges, at) for at in range(len(self._exchanges))]

@@ -61,7 +61,7 @@ def replay(file, provider, **options):
     return agentbook.record(file, recorded=True, **options).description
 
 
-def ask(client, text="Hello.", model="gpt-5"):
+def ask(client, text="Hello.", model="gpt-6.1-terra"):
     reply = client.chat.completions.create(model=model, messages=[{"role": "user", "content": text}])
     return reply.choices[0].message.content
 
@@ -137,7 +137,7 @@ def test_a_named_tool_still_needs_its_approval(book, provider, file):
     for _ in range(2):
         run = book.start(agent, "Refund 42.")
         assert len(run.pending(DEADLINE)) == 1
-        run.approve()
+        run.approve("1.1")
         assert run.wait() == "Refunded."
         replay(file, provider, tools=["refund"])
     assert ran == [42]
@@ -248,7 +248,7 @@ def test_a_failure_is_recorded_until_a_retry_succeeds(book, provider, file, clie
 def test_embeddings_uploads_polls_and_descriptions_are_replayed_as_received(book, provider, file, client):
     def run(run_id, *, waits=True):
         with journaled(run_id):
-            received = [client.models.list(), client.embeddings.create(model="small", input="tea")]
+            received = [client.models.list().data, client.embeddings.create(model="small", input="tea")]
             received.append(client.files.create(file=b"lease", purpose="batch"))
             received.append(requests.post(f"{provider.url}/api/show", json={"model": "qwen3"}).json())
             received.append(client.audio.speech.create(model="tts", voice="ash", input="Hi.").content)
@@ -258,7 +258,7 @@ def test_embeddings_uploads_polls_and_descriptions_are_replayed_as_received(book
 
     states = iter(["validating", "in_progress", "completed"])
     provider.routes |= {
-        "/v1/models": lambda _: {"data": [{"id": "gpt-5"}]},
+        "/v1/models": lambda _: {"data": [{"id": "gpt-6.1-terra"}]},
         "/v1/embeddings": lambda _: {"data": [{"embedding": [0.1, 1e-30]}], "usage": {"prompt_tokens": 1}},
         "/v1/files": lambda _: {"id": uuid.uuid4().hex},
         "/api/show": lambda _: {"capabilities": ["tools"]},
@@ -306,15 +306,15 @@ def started(kind):
     if kind == "function":
         return FunctionAgent(greet)
     if kind == "own":
-        return Agent("greeter", model="openai:gpt-5")
-    return pydantic_ai.Agent("openai:gpt-5", name="greeter")
+        return Agent("greeter", model="openai:gpt-6.1-terra")
+    return pydantic_ai.Agent("openai:gpt-6.1-terra", name="greeter")
 
 
 @pytest.mark.parametrize("kind", ["function", "own", "pydantic-ai"])
 def test_a_run_that_has_finished_is_recorded_when_it_is_started_again(book, provider, tmp_path, kind):
     agent = started(kind)
     provider.say(Answer("Hi."))
-    book.secret("hunter2-hunter2")
+    book.redact("hunter2-hunter2")
     book.start(agent, "Hello, hunter2-hunter2.", run_id="live").wait()
     agentbook.record(tmp_path / "answers.jsonl")
     book.start(agent, "Hello, hunter2-hunter2.", run_id="live").wait()
@@ -335,7 +335,7 @@ async def test_pydantic_ai_is_recorded_from_its_journal_although_a_hook_trims_it
     answers = iter([*(Answer("", (Call("count", {"to": n}, f"call_{n}"),)) for n in range(3)), Answer("Done.")])
     server = ModelServer(lambda *_: next(answers))
     async with Setup([], server.url).client(openai.AsyncOpenAI) as client:
-        model = OpenAIChatModel("gpt-5", provider=OpenAIProvider(openai_client=client))
+        model = OpenAIChatModel("local", provider=OpenAIProvider(openai_client=client))
         agent = pydantic_ai.Agent(model, name="counter", capabilities=[ProcessHistory(latest)])
         agent.tool_plain(name="count")(lambda to: to)
         await run("live")
@@ -356,7 +356,7 @@ def test_a_killed_child_process_and_its_successor_share_one_recording(book, prov
     agent = FunctionAgent(clerk)
     provider.say(REFUND, Answer("Refunded."))
     for run_id, requests_sent in (("live", 2), ("again", 0)):
-        with crashlab.holder(agent, start=run_id, input="Refund 42.", fault="after_model@1") as child:
+        with crashlab.holder(agent, start=run_id, input="Refund 42.", fault="after_model") as child:
             assert child.wait() == -9
         assert (book.start(agent, "Refund 42.", run_id=run_id).wait(), len(provider.asked)) == (
             "Refunded.",
