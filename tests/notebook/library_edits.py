@@ -1,4 +1,4 @@
-"""An agent of each library in a real kernel: killed, run again and edited.
+"""An agent of each library in a real kernel: killed, run again and edited. Each uses its provider's real host name.
 
 Run with `make soak NAME=library-edits`. CrewAI has an environment of its own: `make soak NAME=crewai`.
 """
@@ -10,10 +10,13 @@ import uuid
 from contextlib import closing
 
 import pytest
+from providers.hosts import HOSTS
 from providers.script import Answer, Call
 from providers.server import ModelServer
 from support.deadlines import DEADLINE
 from support.kernels import Kernel
+
+from agentbook.adapters.any_library.routes import IGNORED_FIELDS
 
 TOOLS = '''
 import json, os, signal, threading, time
@@ -95,6 +98,8 @@ async def complete(stream, model, **request):
     response = await litellm.acompletion("anthropic/" + model, **request, stream=stream)
     return litellm.stream_chunk_builder([chunk async for chunk in response]) if stream else response
 {re.sub(r"complete[(].*offered[)]", lambda call: f"(await {call[0]})", CHAT_LOOP).replace("def ", "async def ")}"""
+
+AGENTS["litellm-openrouter"] = AGENTS["litellm-async"].replace('"anthropic/"', '"openrouter/openai/"')
 
 AGENTS["anthropic"] = """
 import anthropic
@@ -186,7 +191,7 @@ from llama_index.llms.openai import OpenAI
 tools = wrapped(FunctionTool.from_defaults)
 
 async def agent(prompt, model, stream):
-    llm = OpenAI(model, api_base=os.environ["OPENAI_BASE_URL"])
+    llm = OpenAI(model)
     return str(await FunctionAgent(tools=tools, llm=llm, streaming=stream).run(prompt))
 """
 
@@ -215,10 +220,8 @@ async def agent(prompt, model, stream):
 """
 
 OFFLINE = {
-    "CREWAI_DISABLE_TELEMETRY": "true",
     "CREWAI_TRACING_ENABLED": "false",
     "LITELLM_LOCAL_MODEL_COST_MAP": "True",
-    "OPENAI_AGENTS_DISABLE_TRACING": "1",
 }
 
 
@@ -228,7 +231,7 @@ class Notebook:
     def __init__(self, library, folder):
         self.library = library
         self.server = ModelServer(self.respond)
-        self.kernel = Kernel(folder, AGENTBOOK_SERVER_GRACE="30", **self.server.environment, **OFFLINE)
+        self.kernel = Kernel(folder, AGENTBOOK_SERVER_GRACE="30", **self.server.real_hosts, **OFFLINE)
         self.options = {
             "run": "order",
             "order": 42,
@@ -305,6 +308,10 @@ class Notebook:
         return Answer(calls=(Call(name, arguments, f"call_{uuid.uuid4().hex}"),))
 
 
+def identifying(body):
+    return {name: value for name, value in body.items() if name not in IGNORED_FIELDS}
+
+
 @pytest.mark.parametrize("library", AGENTS)
 def test_a_cell_pays_only_for_what_has_changed_and_repeats_no_effect(library, tmp_path):
     with closing(Notebook(library, tmp_path)) as notebook:
@@ -312,11 +319,12 @@ def test_a_cell_pays_only_for_what_has_changed_and_repeats_no_effect(library, tm
         cell = notebook.begin()
         notebook.kernel.until(lambda: notebook.reached_answer.is_set() or cell.errors)
         assert not cell.errors, cell.errors[0]
-        interrupted = notebook.server.asked[-1].body
+        interrupted = identifying(notebook.server.asked[-1].body)
+        assert notebook.server.tunnels.intersection(HOSTS) or library == "ollama"
         notebook.restart()
         notebook.may_answer.set()
         assert notebook.run() == ("mail/sent/kind/gpt-4o", 2)
-        assert notebook.server.asked[0].body == interrupted
+        assert identifying(notebook.server.asked[0].body) == interrupted
 
         assert notebook.run() == ("mail/sent/kind/gpt-4o", 0)
         assert "AgentbookWarning" not in notebook.cell.text

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import ssl
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -12,6 +13,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from support.deadlines import DEADLINE
 
+from providers import hosts
 from providers.gemini import read
 from providers.script import Answer, Cut, Held, Item, Refusal
 from providers.wire import Malformed
@@ -48,12 +50,14 @@ class ModelServer:
     Attributes:
         routes: by path, a function of the request's bytes that answers anything but a conversation. It returns a dict,
             or a status, a body and headers.
+        tunnels: the hosts that clients with `real_hosts` have connected to. Only those of providers are answered.
     """
 
     def __init__(self, respond: Callable[[str, dict], Item] | None = None) -> None:
         self._respond = respond
         self.asked: list[Asked] = []
         self.routes: dict[str, Callable[[bytes], dict | tuple]] = {}
+        self.tunnels: set[str] = set()
         self._answers: list[Answer | Callable[[list[str]], Answer]] = []
         self._before: dict[int, list[Item]] = {}
         server = self
@@ -62,8 +66,20 @@ class ModelServer:
             protocol_version = "HTTP/1.1"
 
             def handle(self) -> None:
-                with suppress(BrokenPipeError, ConnectionResetError):  # its client was killed
+                with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):  # its client was killed
                     super().handle()
+
+            def do_CONNECT(self) -> None:
+                host = self.path.rpartition(":")[0]
+                server.tunnels.add(host)
+                if host not in hosts.HOSTS:
+                    self.send_error(403)
+                    return
+                self.send_response(200)
+                self.end_headers()
+                self.close_connection = True
+                with hosts.server_context().wrap_socket(self.connection, server_side=True) as inside:
+                    Handler(inside, self.client_address, self.server)
 
             def do_POST(self) -> None:
                 server._answer(self)
@@ -97,6 +113,12 @@ class ModelServer:
             "OLLAMA_HOST": self.url,
         }
 
+    @property
+    def real_hosts(self) -> dict[str, str]:
+        """Like `environment`, but the clients keep their default addresses, and come here through a proxy."""
+        keys = ("OPENAI_API_KEY", "ANTHROPIC_API_KEY", "GOOGLE_API_KEY", "OPENROUTER_API_KEY")
+        return {**hosts.proxy_environment(self.url), **dict.fromkeys(keys, KEY), "OLLAMA_HOST": self.url}
+
     def say(self, *items: Item | Callable[[list[str]], Answer]) -> None:
         """Write the conversation down, and forget what was asked.
 
@@ -128,6 +150,8 @@ class ModelServer:
             raise ConnectionResetError("the client was killed while it sent its request")
         given = map(http.headers.get, ("Authorization", "x-api-key", "x-goog-api-key"))
         key = next(filter(None, given), "").removeprefix("Bearer ")
+        if http.path == "/v1/traces/ingest":  # the Agents SDK exports traces by default, at any time
+            return _send(http, 200, {})
         route = self.routes.get(http.path.partition("?")[0])
         if route is not None:
             self.asked.append(Asked(http.path, {}, -1, key))
