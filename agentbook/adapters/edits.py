@@ -3,31 +3,41 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+import logging
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
+from weakref import WeakKeyDictionary
 
 from agentbook.adapters import as_steps
 from agentbook.adapters.api import AgentSession
 from agentbook.adapters.calls import AdapterCall
 from agentbook.adapters.session import repetitions
 from agentbook.adapters.session.recording import BlockRecording
+from agentbook.adapters.session.requests import ModelRequests
 from agentbook.adapters.session.state import SessionState
 from agentbook.adapters.session.steps import SessionSteps
 from agentbook.agents.worker.cell_run import HeldCell
 from agentbook.agents.worker.copying import copier_of
 from agentbook.base import codec
 from agentbook.base.errors import StepMismatch
+from agentbook.base.notices import notify
 from agentbook.durable.calls import mismatches
 from agentbook.durable.calls.earlier_effects import EarlierEffect, EffectDecision, NewEffect, decide_effect
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.calls.step_roles import WithRole
 from agentbook.durable.journal import block_steps
 from agentbook.durable.journal.approval_requests import approval_id, key_of_approval
-from agentbook.durable.journal.records import ADAPTER, Role, StepValue
+from agentbook.durable.journal.records import ADAPTER, Role
+from agentbook.history.model_requests import RequestLog
 
 __all__ = ["EarlierExecutions", "EditableSession", "EffectDecision"]
+
+log = logging.getLogger(__name__)
+
+_announced: WeakKeyDictionary[object, dict[str, str]] = WeakKeyDictionary()
+"""For each book's connection, the first run in which a field has caused a miss. A loop over many runs says it once."""
 
 _SAME = "/same"
 """The suffix of the step that names the earlier call whose outcome a call has received."""
@@ -46,7 +56,7 @@ class EditableSession(AgentSession):
 
     def earlier_executions(self) -> EarlierExecutions:
         """Return a new account of the recorded calls, for one execution of the loop."""
-        return EarlierExecutions(self, self._steps, self._requests.recorded, self._state)
+        return EarlierExecutions(self, self._steps, self._requests, self._state)
 
 
 class EarlierExecutions:
@@ -60,14 +70,15 @@ class EarlierExecutions:
     """
 
     def __init__(
-        self, session: AgentSession, steps: SessionSteps, replies: Mapping[int, StepValue], state: SessionState
+        self, session: AgentSession, steps: SessionSteps, requests: ModelRequests, state: SessionState
     ) -> None:
         self.unmatched: dict[str, EarlierEffect] = {}
         self.is_partial = False
         self._prompt = ""
         self._session = session
         self._steps = steps
-        self._replies = replies
+        self._replies = requests.recorded
+        self._counts = requests.counts
         self._state = state
         self._names = steps.names
         self._run = steps.run
@@ -145,6 +156,39 @@ class EarlierExecutions:
     async def record_request(self, turn: int, description: object) -> None:
         """Store what identifies a turn's request, before it is sent."""
         await self._session.record(f"{block_steps.SENT}{turn}", description)
+
+    def recorded_requests(self, turns: Iterable[int]) -> list[list[Any]]:
+        """Return the options, tools and messages of each turn's request; an empty list if one is not in memory."""
+        requests = RequestLog(list(self._run.journal.writer.fold.parts))
+        for step in list(self._run.facts.steps.values()):
+            for record in step.records():
+                requests.add(record)
+        stored: Any = [requests.parts(self._replies[turn]) for turn in turns]
+        redacted = self._session.redactor.value(stored)  # the session may have learned more secrets since
+        return cast("list[list[Any]]", redacted)
+
+    def as_recorded(self, sent: Callable[[], object]) -> list[Any]:
+        """Return a request as `recorded_requests` will, with its secrets redacted."""
+        parts = WithRole(bool, Role(kind="model", name="a model"), sent=sent).request_parts((), {})
+        return [self._session.redactor.value(part.value) for part in parts]
+
+    def report_miss(self, field: str, difference: str) -> None:
+        """Say why a request was not replayed: in the summary of the block's cell, or else in a notice.
+
+        Args:
+            field: the path of the first field that differs.
+            difference: one line that names the field, without secrets.
+        """
+        self._counts.difference = difference
+        if self._counts.is_shown:
+            return
+        run = self._session.run_id
+        notice = f"Run {run} sent a request that differs from the recorded one in {difference}"
+        first_runs = _announced.setdefault(self._run.journal.writer.connection, {})
+        if first_runs.setdefault(field, run) == run:
+            notify(log, notice)
+        else:
+            log.info("%s", notice)
 
     def turns_in_original(self, model: str, sent: Callable[[], object]) -> list[int]:
         """In a fork of a run of its own, return the turns in which the original made this request."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from html import escape
 from typing import Any, cast
@@ -118,11 +118,15 @@ def _json(value: object) -> str:
 
 
 class RequestLog:
-    """The requests of one journal. They are rebuilt on demand, so adding a record costs almost nothing."""
+    """The requests of one journal. They are rebuilt on demand, so adding a record costs almost nothing.
 
-    def __init__(self) -> None:
+    Args:
+        keys: the keys of all parts in the order of their first use, if only some of the records will be added.
+    """
+
+    def __init__(self, keys: Iterable[str] = ()) -> None:
         self._records: dict[int, Record] = {}
-        self._first_use: dict[str, int] = {}
+        self._first_use = dict.fromkeys(keys, 0)
         self._messages: dict[str, Message] = {}
 
     def add(self, record: Record) -> None:
@@ -131,8 +135,15 @@ class RequestLog:
         if not isinstance(record, WithRequest):
             return
         for key in record.parts or ():
-            if isinstance(key, str):
-                self._first_use.setdefault(key, record.seq)
+            if isinstance(key, str) and not self._first_use.get(key):
+                self._first_use[key] = record.seq
+
+    def parts(self, record: WithRequest) -> list[Any]:
+        """Return the serialized options, tools and messages of a record's request; an empty list if one is missing."""
+        try:
+            return [self._stored_part(key) for key in self._keys(record)]
+        except (LookupError, ValueError):
+            return []
 
     def request(self, record: WithRequest, model: str) -> Request | None:
         """Rebuild the request of a record. Return None if it was not recorded, or if a part is missing."""
@@ -167,8 +178,11 @@ class RequestLog:
 
     @codec.untrusted()
     def _part(self, key: str) -> Any:
+        return codec.decode(self._stored_part(key))
+
+    def _stored_part(self, key: str) -> JsonValue:
         part = cast("Any", self._records[self._first_use[key]]).sent[key]
-        return codec.decode(resolved(part, self._records))
+        return resolved(part, self._records)
 
 
 def _from_body(model: str, rest: dict[str, Any], field: str | None, tools: Any, raw_messages: list[Any]) -> Request:

@@ -102,6 +102,12 @@ def test_the_card_shows_the_latest_try_as_finished(kernel, run):
     assert kernel.value(f"[info.status for info in book.runs() if info.id == {run!r}]") == "['completed']"
 
 
+def test_the_summary_names_the_first_difference_and_nothing_else_does(kernel, run):
+    kernel.execute(f"with journaled({run!r}): ask(ask('tea'))")
+    cell = kernel.execute(f"with journaled({run!r}): ask(ask('milk'))")
+    assert cell.text == "0 requests replayed · 2 sent · first difference in messages[0].content: 'tea' → 'milk'\n"
+
+
 def test_a_loop_shows_three_cards_and_a_batch_none(kernel, run):
     define = f"def row(name):\n    with journaled({run!r} + name): return ask(name)\n"
     loop = kernel.execute(define + "for name in 'abcde': row(name)")

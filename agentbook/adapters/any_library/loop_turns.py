@@ -21,6 +21,8 @@ class RequestSummary(TypedDict):
         conversation: its `WireRequest.conversation`.
         length: the number of items in its history; 0 for a request that is no conversation, such as an upload.
         takes_messages: whether a steer could be added to it, for views. None for an auxiliary request.
+        model: the model that it asks for. A reply may name another.
+        fields: a short digest of each top-level field, to name one that differs.
     """
 
     key: str
@@ -28,6 +30,8 @@ class RequestSummary(TypedDict):
     conversation: str
     length: int
     takes_messages: bool | None
+    model: str
+    fields: dict[str, str]
 
 
 @dataclass(eq=False)

@@ -170,7 +170,7 @@ def read_request(http: HttpRequest, earlier_parts: object = None) -> tuple[WireR
         conversation = _conversation(http, body)
         if conversation is not None:
             conversation.takes_messages &= not http.is_signed
-            return conversation, [target, conversation.format.comparable(body)]
+            return conversation, [target, conversation.fields]
     identity = [target, body or http.content_digest(IGNORED_FIELDS), earlier_parts]
     request = _other_inference(http, body, identity)
     if request is None:  # the metadata of a file or a batch is part of what the provider stores and returns

@@ -22,10 +22,18 @@ _MOST_CARDS = 3
 
 @dataclass(slots=True)
 class RequestCounts:
-    """The model requests of one execution of a block. `replayed` has the recorded usage of each."""
+    """The model requests of one execution of a block.
+
+    Attributes:
+        replayed: the recorded usage of each replayed request.
+        difference: the first field in which a sent request differs from the one that it has replaced.
+        is_shown: True if a cell will show these counts.
+    """
 
     sent: int = 0
     replayed: list[Usage] = field(default_factory=list[Usage])
+    difference: str = ""
+    is_shown: bool = False
 
 
 class _CellBlocks:
@@ -44,6 +52,7 @@ class _CellBlocks:
         with self._lock:
             cell.shell.events.register("post_run_cell", self._after_cell)  # idempotent
             self._blocks.append((run.id, counts))
+            counts.is_shown = True
             if run.id in self._cards or len(self._cards) == _MOST_CARDS:
                 return
             self._cards[run.id] = run
@@ -58,6 +67,8 @@ class _CellBlocks:
             self._blocks = []
         if not blocks:
             return
+        for _, counts in blocks:
+            counts.is_shown = False  # a block in another thread may outlive its cell
         for run in cards.values():
             with suppress(AgentbookError):  # the cell has closed the book
                 _finish_card(run)
@@ -88,4 +99,7 @@ def _summary(blocks: list[RequestCounts], hidden: int) -> str:
         parts.append(f"{plural(tokens, 'token')} saved")
     if hidden:
         parts.append(f"{plural(hidden, 'more run')} in book.runs()")
+    differences = [block.difference for block in blocks if block.difference]
+    if differences:
+        parts.append(f"first difference in {differences[0]}")
     return joined(*parts)
