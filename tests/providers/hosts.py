@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import atexit
+import os
 import shutil
 import ssl
 import tempfile
@@ -19,10 +20,27 @@ GEMINI = "generativelanguage.googleapis.com"
 OPENROUTER = "openrouter.ai"
 HOSTS = (OPENAI, ANTHROPIC, GEMINI, OPENROUTER)
 
+_INHERITED = "STAND_IN_CERTIFICATE"
+"""Names the certificate of a process and its children, because a client and its server may be in different ones."""
 
-@cache
+
 def certificate() -> Path:
     """Return a temporary file with a self-signed certificate for `HOSTS`, and its key. It can sign no other."""
+    if _INHERITED not in os.environ:
+        folder = tempfile.mkdtemp(prefix="agentbook-certificate-")
+        atexit.register(_remove, folder, os.getpid())
+        file = Path(folder, "providers.pem")
+        file.write_bytes(_self_signed())
+        os.environ[_INHERITED] = str(file)
+    return Path(os.environ[_INHERITED])
+
+
+def _remove(folder: str, owner: int) -> None:
+    if os.getpid() == owner:  # and not a forked child
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def _self_signed() -> bytes:
     from cryptography import x509  # most tests need no certificate
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
@@ -35,11 +53,7 @@ def certificate() -> Path:
     pem = serialization.Encoding.PEM
     public = builder.sign(key, hashes.SHA256()).public_bytes(pem)
     private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    folder = Path(tempfile.mkdtemp(prefix="agentbook-certificate-"))
-    atexit.register(shutil.rmtree, folder, ignore_errors=True)
-    file = folder / "providers.pem"
-    file.write_bytes(public + private)
-    return file
+    return public + private
 
 
 @cache
@@ -53,5 +67,5 @@ def proxy_environment(proxy: str) -> dict[str, str]:
     """Return the variables with which a process sends all of its HTTPS requests to `proxy`, and trusts it."""
     variables = dict.fromkeys(("HTTPS_PROXY", "https_proxy"), proxy)
     variables |= dict.fromkeys(("NO_PROXY", "no_proxy"), "localhost,127.0.0.1")
-    variables |= dict.fromkeys(("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"), str(certificate()))
+    variables |= dict.fromkeys(("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", _INHERITED), str(certificate()))
     return variables | {"AIOHTTP_TRUST_ENV": "True"}  # LiteLLM's async client ignores a proxy without it

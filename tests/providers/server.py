@@ -159,7 +159,8 @@ class ModelServer:
             return _send(http, *reply) if isinstance(reply, tuple) else _send(http, 200, reply)
         if http.command != "POST":
             return _send(http, 404, {"error": "not found"})
-        wire, body = read(http.path, json.loads(sent))
+        path = http.path.replace("/api/v1/", "/v1/")  # OpenRouter's prefix
+        wire, body = read(path, json.loads(sent))
         try:
             index = wire.replies(body)
         except Malformed as error:

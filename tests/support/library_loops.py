@@ -1,7 +1,8 @@
 """One agent loop as people write it with each library. None of them knows agentbook.
 
 `LOOPS` holds the loops on the bare clients. With ``AGENTBOOK_LIBRARIES=1`` (``make soak NAME=libraries``) it also holds
-those of LangChain, LangGraph and the OpenAI Agents SDK, which are not installed in the main environment.
+those of LangChain, LangGraph and the OpenAI Agents SDK, which are not installed in the main environment. All loops then
+use their provider's real host name, with the stand-in as their proxy.
 """
 
 import asyncio
@@ -21,6 +22,7 @@ from typing import NamedTuple
 import anthropic
 import httpx2
 import openai
+from providers import hosts
 from providers.server import KEY
 
 WITH_LIBRARIES = bool(os.environ.get("AGENTBOOK_LIBRARIES"))
@@ -35,7 +37,7 @@ SLOW_IMPORTS = (
 SLOW_IMPORTS += ("langchain.agents", "langchain_anthropic", "langchain_openai") if WITH_LIBRARIES else ()
 """What a fork server should import once, instead of each process that it starts."""
 
-_NO_CERTIFICATES = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # loading the default ones takes longer than a test
+_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # loading the default certificates takes longer than a test
 
 
 @dataclass
@@ -52,10 +54,20 @@ class Setup:
     retries: int = 0
     pieces: list = field(default_factory=list)
 
+    @property
+    def proxy(self):
+        return self.url if WITH_LIBRARIES else None
+
+    def address(self, host):
+        return f"https://{host}" if self.proxy else self.url
+
+    def http(self, kind):
+        return kind(verify=_TLS, proxy=self.proxy)
+
     def client(self, kind, path="/v1"):
-        http = httpx2.AsyncClient if "Async" in kind.__name__ else httpx2.Client
-        options = {"api_key": KEY, "max_retries": self.retries, "http_client": http(verify=_NO_CERTIFICATES)}
-        return kind(base_url=self.url + path, **options)
+        host = hosts.ANTHROPIC if "Anthropic" in kind.__name__ else hosts.OPENAI
+        http = self.http(httpx2.AsyncClient if "Async" in kind.__name__ else httpx2.Client)
+        return kind(base_url=self.address(host) + path, api_key=KEY, max_retries=self.retries, http_client=http)
 
 
 def openai_loop(prompt, setup, messages=None):
@@ -117,8 +129,9 @@ async def anthropic_loop(prompt, setup):
 
 async def langchain_loop(prompt, setup):
     """`create_agent`, asynchronous."""
-    async with httpx2.AsyncClient(verify=_NO_CERTIFICATES) as http:
-        options = {"base_url": f"{setup.url}/v1", "api_key": KEY, "max_retries": setup.retries, "stream_usage": True}
+    async with setup.http(httpx2.AsyncClient) as http:
+        url = f"{setup.address(hosts.OPENAI)}/v1"
+        options = {"base_url": url, "api_key": KEY, "max_retries": setup.retries, "stream_usage": True}
         model = ChatOpenAI(model=setup.model, streaming=setup.stream, http_async_client=http, **options)
         agent = create_agent(model, setup.tools, system_prompt=setup.instructions)
         state = await agent.ainvoke({"messages": prompt}, {"max_concurrency": setup.concurrency})
@@ -126,7 +139,8 @@ async def langchain_loop(prompt, setup):
 
 
 def graph_of(setup, checkpointer=None):
-    options = {"base_url": setup.url, "api_key": KEY, "max_retries": setup.retries, "streaming": setup.stream}
+    options = {"api_key": KEY, "max_retries": setup.retries, "streaming": setup.stream}
+    options |= {"base_url": setup.address(hosts.ANTHROPIC), "anthropic_proxy": setup.proxy}
     model = ChatAnthropic(model=setup.model, **options).bind_tools(setup.tools)
     graph = StateGraph(MessagesState).add_node("tools", ToolNode(setup.tools))
     graph.add_node(
@@ -221,6 +235,9 @@ if WITH_LIBRARIES:
     from langgraph.graph import START, MessagesState, StateGraph
     from langgraph.prebuilt import ToolNode, tools_condition
     from openai.types import responses
+
+    _TLS.load_verify_locations(hosts.certificate())
+    os.environ["SSL_CERT_FILE"] = str(hosts.certificate())  # `ChatAnthropic` takes no HTTP client
 
     LOOPS |= {
         "langchain": Loop(langchain_loop),

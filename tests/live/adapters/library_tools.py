@@ -36,15 +36,24 @@ class Seat(BaseModel):
     row: int
 
 
+_replies = []
+
+
+@pytest.fixture(scope="module")
+def server():
+    """One server for all tests, because libraries cache their HTTP clients, each with its proxy."""
+    with closing(ModelServer(lambda *_: _replies.pop(0))) as server:
+        yield server
+
+
 @pytest.fixture
-def replies(book, monkeypatch):
+def replies(book, server, monkeypatch):
     """The model's replies, in order. Each is given once, so a repeated request fails."""
-    replies = []
-    with closing(ModelServer(lambda *_: replies.pop(0))) as server:
-        for name, value in {**server.environment, "OPENAI_API_BASE": f"{server.url}/v1"}.items():
-            monkeypatch.setenv(name, value)
-        yield replies
-    assert replies == []
+    _replies.clear()
+    for name, value in server.real_hosts.items():
+        monkeypatch.setenv(name, value)
+    yield _replies
+    assert _replies == []
 
 
 def in_block(work):

@@ -94,7 +94,8 @@ def test_the_python_of_a_page_prints_what_the_page_says(page, main, new_book, ca
 @pytest.mark.parametrize("page", NOT_INSTALLED)
 def test_the_page_of_another_library_prints_what_it_says_and_a_replay_sends_nothing(page, settings, provider, tmp_path):
     code = "\n".join(block.code for block in blocks(page, "python"))
-    variables = {**environment(settings), "OPENAI_AGENTS_DISABLE_TRACING": "1"}
+    variables = {name: value for name, value in environment(settings).items() if name not in provider.environment}
+    variables |= provider.real_hosts
     for is_replay in (False, True):
         provider.say(*CONVERSATION)
         printed = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=variables, text=True)
