@@ -32,6 +32,7 @@ from agentbook.adapters.calls import (
     entered_in_thread,
     stream_proxy,
 )
+from agentbook.adapters.context_changes import ContextChanges, ContextSnapshot, ContextStore
 from agentbook.adapters.deferred import DeferredCalls
 from agentbook.adapters.session.approvals import SessionApprovals
 from agentbook.adapters.session.invocation import Invocation
@@ -48,7 +49,6 @@ from agentbook.adapters.turns import (
     variable_name,
 )
 from agentbook.adapters.unstored_state import (
-    DepsSnapshot,
     InvocationCheck,
     ServerSessions,
     is_table_or_picture,
@@ -118,10 +118,12 @@ __all__ = [
     "ApprovedCall",
     "CallScope",
     "CallerStep",
+    "ContextChanges",
+    "ContextSnapshot",
+    "ContextStore",
     "ConversationTurn",
     "CredentialFinder",
     "DeferredCalls",
-    "DepsSnapshot",
     "Difference",
     "InitialState",
     "InvocationCheck",

@@ -23,7 +23,7 @@ from agentbook import (
 from agentbook.adapters.any_library.matching import LoopJournal, ToolRule
 from agentbook.adapters.any_library.recorded_requests import RecordedRequests
 from agentbook.adapters.any_library.resources import ProviderResources
-from agentbook.adapters.api import AnswerStopped, CallerStep, NotRecorded, RequestLimitReached
+from agentbook.adapters.api import AnswerStopped, CallerStep, ContextChanges, NotRecorded, RequestLimitReached
 
 T = TypeVar("T")
 
@@ -53,6 +53,7 @@ class OpenBlock:
     """Runs the steps of a `LoopJournal` for callers in any thread or event loop.
 
     Attributes:
+        changes: what its tools have changed in their arguments and contexts.
         refusal: the first error of the journal itself. No request or call starts after it.
         is_abandoned: True if the run's book or process has ended while the block was open.
         in_generator: True if a generator has opened the block. After a ``yield`` it may continue in another context.
@@ -63,6 +64,7 @@ class OpenBlock:
         self._pid = os.getpid()
         self.resources = ProviderResources(journal)
         self.requests = RecordedRequests(journal.session, self.resources)
+        self.changes = ContextChanges(journal.session.redactor, self._recorded_changes)
         self.refusal: BaseException | None = None
         self.is_closed = self.is_abandoned = self.in_generator = False
         self._waiting: set[CallerStep[Any]] = set()
@@ -97,6 +99,14 @@ class OpenBlock:
         if not self.is_closed:
             self.refusal = self.refusal or refusal
         return BlockStopped(refusal)
+
+    def _recorded_changes(self) -> Generator[Any]:
+        for _, value in self.journal.session.values(""):
+            match value:
+                case {"payload": {"changes": changes}}:
+                    yield from changes
+                case _:
+                    pass
 
     def _ended(self) -> BlockStopped:
         return BlockStopped(f"The block of run {self.journal.session.run_id} has ended before this task.")

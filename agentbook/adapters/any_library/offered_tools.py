@@ -15,17 +15,42 @@ from weakref import WeakValueDictionary
 
 from agentbook import ConfigError, Tool
 from agentbook.adapters import api
+from agentbook.adapters.any_library.advice import Opening, wrapping
 from agentbook.adapters.any_library.wire import WireRequest
 from agentbook.adapters.api import AdapterCall, AgentSession, ToolPolicy
 
-# The tools that libraries add themselves, as "name: description". They only pass control or end the loop.
-_CONTROL_TOOLS = (
+# The tools that libraries add themselves, as "name: description". They pass control, or use only the agent's state.
+_BUILT_IN_TOOLS = (
     r"[^:]+: Handoff to the .+ agent to handle the request\.",  # the Agents SDK
     r"handoff: Useful for handing off to another agent\.",  # LlamaIndex
     r"final_answer: Provides a final answer to the given problem\.",  # smolagents
     r"delegate_work_to_coworker: Delegate a specific task to one of the following coworkers",  # CrewAI
     r"ask_question_to_coworker: Ask a specific question to one of the following coworkers",  # CrewAI
+    r"transfer_to_agent: Transfer the query to another agent\.",  # Google ADK, and the next five
+    r"exit_loop: Exits the loop\.",
+    r"finish_task: Signal that this agent has completed its delegated task\.",
+    r"set_model_response: Set your final response using the required output schema\.",
+    r"load_artifacts: Loads artifacts into the session for this request\.",
+    r"load_memory: Loads the memory for the current user\.",
+    r"write_todos: Use this tool to create and manage a structured task list",  # LangChain
+    r"task: Launch an ephemeral subagent to handle",  # deepagents
+    r"compact_conversation: Compact the conversation by summarizing older messages",  # deepagents
 )
+
+# deep_agents.py journals these wherever they have effects.
+_FILE_TOOLS_OF_DEEPAGENTS = (
+    r"ls: Lists all files in a directory\.",
+    r"read_file: Reads a file from the filesystem\.",
+    r"write_file: Writes content to a file\. Creates the file if it does not exist",
+    r"edit_file: Performs exact string replacements in files\.",
+    r"delete: Deletes a file or directory from the filesystem\.",
+    r"glob: Find files matching a glob pattern",
+    r"grep: Search for a LITERAL text pattern across files",
+    r"execute: Executes a shell command in an isolated sandbox",
+)
+
+_ADK_AGENT_TOOL = {"type": "object", "properties": {"request": {"type": "string"}}, "required": ["request"]}
+"""The parameters of an inner agent. Those of a function have titles."""
 
 _CLASS_NAME = re.compile(r"[A-Z][A-Za-z0-9]*")
 
@@ -45,6 +70,7 @@ class ToolRule:
         code: the user's function.
         tool: the `agentbook.Tool`, if there is one.
         key_arguments: as for `AdapterCall`. It is set on the copy of the rule that belongs to one call.
+        is_built_in: True if a hook has wrapped the tool. That says nothing about other tools with its name.
     """
 
     name: str
@@ -53,9 +79,11 @@ class ToolRule:
     code: Any = field(default=None, compare=False)
     tool: Tool[..., Any] | None = field(default=None, compare=False)
     key_arguments: Callable[..., Mapping[str, object]] | None = field(default=None, compare=False)
+    is_built_in: bool = False
 
     def __post_init__(self) -> None:
-        _rules[id(self)] = self
+        if not self.is_built_in:
+            _rules[id(self)] = self
 
     def __reduce__(self) -> tuple[object, ...]:
         # Registers the name in a crash laboratory's child.
@@ -115,9 +143,10 @@ def _callables_in(tool: object) -> list[Any]:
 class OfferedTools:
     """Checks that the loop in one block calls its tools through their wrappers."""
 
-    def __init__(self, session: AgentSession, ignored: Collection[str], warn: Callable[[str], None]) -> None:
+    def __init__(self, session: AgentSession, opening: Opening, warn: Callable[[str], None]) -> None:
         self._session = session
-        self._ignored = ignored
+        self._opening = opening
+        self._ignored = opening.ignored
         self._warn = warn
         self._schemas: dict[str, Any] = {}
         self._output_schemas: set[str] = set()
@@ -140,14 +169,14 @@ class OfferedTools:
                 unwrapped.append(name)
             elif _is_output_schema(name, request):
                 self._output_schemas.add(name)
-            elif not _passes_control(declared.get(name, {})):
+            elif not _needs_no_wrapper(declared.get(name, {})):
                 unwrapped.append(name)
         if unwrapped:
             raise UnwrappedTool(
                 f"The request was not sent: it offers tools that are not journaled, and would run again in each "
-                f"replay: {unwrapped}. Wrap them before you give them to the agent:\n    {_wrapping_line(unwrapped)}\n"
-                "If they have no effect of their own, as a hand-off, an agent or an output schema has none, write:\n"
-                f"    {self._ignoring_line(unwrapped)}"
+                f"replay: {unwrapped}.\n{wrapping(unwrapped)}\n"
+                "If they have no effect of their own, as a hand-off, an agent or an output schema has none, "
+                f"{self._opening.ignoring(unwrapped)}"
             )
         if self._session.is_fork:
             _refuse_outdated(offered)
@@ -184,19 +213,10 @@ class OfferedTools:
         if is_unattended and has_effects and call.name not in self._called:
             raise UnwrappedTool(
                 f"{problem} The unwrapped function has probably run for real, so check its effect.\n"
-                f"Give the agent the result of:\n    {_wrapping_line([call.name])}\n"
-                "If your own code answers some calls instead of the tool, write:\n"
-                f"    {self._ignoring_line([call.name])}"
+                f"{wrapping([call.name])}\n"
+                f"If your own code answers some calls instead of the tool, {self._opening.ignoring([call.name])}"
             )
         self._warn(f"{problem} If the loop ran the unwrapped function, a replay will run it again.")
-
-    def _ignoring_line(self, names: list[str]) -> str:
-        option = f"ignore_tools={[*self._ignored, *names]}"
-        if self._session.owns_run:
-            return f"with journaled({self._session.run_id!r}, {option}):"
-        if self._session.is_started_agent:
-            return f"FunctionAgent({self._session.agent}, {option})"
-        return f"async with journaled({option}):"
 
 
 def _refuse_outdated(offered: Collection[str]) -> None:
@@ -207,23 +227,22 @@ def _refuse_outdated(offered: Collection[str]) -> None:
     if outdated:
         raise UnwrappedTool(
             f"The request was not sent: the tools {outdated} were defined again after they were wrapped, so their "
-            f"calls might run for real. Wrap them again:\n    {_wrapping_line(outdated)}"
+            f"calls might run for real. {wrapping(outdated)}"
         )
-
-
-def _wrapping_line(names: list[str]) -> str:
-    variables = ", ".join(re.sub(r"\W", "_", name) for name in names)
-    return f"[{variables}] = journaled_tools([{variables}])"
 
 
 def _schema_in(tool: Mapping[str, Any]) -> dict[str, Any]:
     return tool.get("parameters") or tool.get("input_schema") or {}
 
 
-def _passes_control(tool: Mapping[str, Any]) -> bool:
-    """Return True for a library's hand-off, final answer or inner agent. An agent's own requests are checked too."""
+def _needs_no_wrapper(tool: Mapping[str, Any]) -> bool:
+    """Return True for a library's own tools, and for an inner agent, whose requests are checked too."""
     heading = f"{tool.get('name')}: {tool.get('description')}"
-    if any(re.match(pattern, heading) for pattern in _CONTROL_TOOLS):
+    if any(re.match(pattern, heading) for pattern in _BUILT_IN_TOOLS):
+        return True
+    if "deepagents" in sys.modules and any(re.match(pattern, heading) for pattern in _FILE_TOOLS_OF_DEEPAGENTS):
+        return True
+    if "google.adk.tools.agent_tool" in sys.modules and _schema_in(tool) == _ADK_AGENT_TOOL:
         return True
     match _schema_in(tool):
         case {"title": "AgentAsToolInput"}:  # the Agents SDK

@@ -10,11 +10,13 @@ from types import SimpleNamespace
 import agents
 import pytest
 import smolagents
-from langchain.agents import create_agent
+from langchain.agents import AgentState, create_agent
 from langchain.agents.structured_output import ToolStrategy
+from langchain.messages import ToolMessage
 from langchain.tools import ToolRuntime, tool
 from langchain_anthropic import ChatAnthropic
 from langchain_openai import ChatOpenAI
+from langgraph.types import Command
 from llama_index.core import PromptTemplate, SummaryIndex
 from llama_index.core.agent.workflow import AgentWorkflow, FunctionAgent
 from llama_index.core.schema import TextNode
@@ -29,7 +31,6 @@ from support.library_shop import calls
 from agentbook import AgentbookWarning, journaled, journaled_tools
 
 RESERVE = calls(("reserve", {"seat": "12A"}))
-LOST_CHANGE = "Tool reserve changed its arguments or its context"
 
 
 class Seat(BaseModel):
@@ -85,8 +86,7 @@ def test_the_agents_sdk_hands_off_to_an_agent_whose_tool_is_an_agent(replies):
     replies += [calls(("escalate", {})), calls(("ask_seating", {"input": "12A"})), RESERVE]
     replies += [Answer("Done."), Answer('{"row": 12}')]
     assert in_block(work) == (12, ["12A"])
-    with pytest.warns(AgentbookWarning, match=LOST_CHANGE):
-        assert in_block(work) == (12, [])
+    assert in_block(work) == (12, ["12A"])
 
 
 def test_langchain_has_an_output_schema_beside_a_tool_with_a_context(replies):
@@ -99,12 +99,27 @@ def test_langchain_has_an_output_schema_beside_a_tool_with_a_context(replies):
     agent = create_agent(ChatAnthropic(model="m"), wrapped_twice(reserve), response_format=ToolStrategy(Seat))
 
     def work():
-        return agent.invoke({"messages": "A seat."}, context=SimpleNamespace())["structured_response"].row
+        context = SimpleNamespace()
+        return agent.invoke({"messages": "A seat."}, context=context)["structured_response"].row, context.seat
 
     replies += [RESERVE, calls(("Seat", {"row": 12}))]
-    assert in_block(work) == 12
-    with pytest.warns(AgentbookWarning, match=LOST_CHANGE):
-        assert in_block(work) == 12
+    assert in_block(work) == in_block(work) == (12, "12A")
+
+
+def test_a_langchain_command_updates_the_state_in_a_replay_and_answers_the_new_call_after_an_edit(replies):
+    class Booking(AgentState):
+        seat: str
+
+    @tool
+    def reserve(seat: str, runtime: ToolRuntime) -> Command:
+        """Reserve a seat."""
+        return Command(update={"seat": seat, "messages": [ToolMessage("reserved", tool_call_id=runtime.tool_call_id)]})
+
+    agent = create_agent(ChatAnthropic(model="m"), journaled_tools([reserve]), state_schema=Booking)
+    replies += [RESERVE, Answer("Done.")] * 2
+    assert [in_block(lambda: agent.invoke({"messages": "A seat."}))["seat"] for _ in range(2)] == ["12A", "12A"]
+    with pytest.warns(AgentbookWarning, match="is not repeated"):
+        assert in_block(lambda: agent.invoke({"messages": "A seat, please."}))["seat"] == "12A"
 
 
 def test_structured_output_is_no_unwrapped_tool(replies):
@@ -120,6 +135,8 @@ def test_structured_output_is_no_unwrapped_tool(replies):
 def test_llama_index_hands_off_to_an_agent_whose_tool_has_a_context_and_a_preset_argument(book, replies):
     async def reserve(ctx: Context, seat: str, password: str) -> str:
         await ctx.store.set("seat", seat)
+        async with ctx.store.edit_state() as state:
+            state["state"]["rows"].append(12)
         return "reserved"
 
     async def read(ctx: Context) -> str:
@@ -130,13 +147,12 @@ def test_llama_index_hands_off_to_an_agent_whose_tool_has_a_context_and_a_preset
     async def work():
         reception = FunctionAgent(name="reception", description="Greets.", llm=OpenAI("gpt-4o"))
         seating = FunctionAgent(name="seating", description="Seats.", llm=OpenAI("gpt-4o"), tools=tools)
-        return str(await AgentWorkflow([reception, seating], root_agent="reception").run("A seat."))
+        handler = AgentWorkflow([reception, seating], root_agent="reception", initial_state={"rows": []}).run("A seat.")
+        return str(await handler), await handler.ctx.store.get("seat"), await handler.ctx.store.get("state")
 
     replies += [calls(("handoff", {"to_agent": "seating", "reason": "seat"})), RESERVE, calls(("read", {}))]
     replies += [Answer("Done.")]
-    assert in_block(work) == "Done."
-    with pytest.warns(AgentbookWarning, match=LOST_CHANGE):
-        assert in_block(work) == "Done."
+    assert in_block(work) == in_block(work) == ("Done.", "12A", {"rows": [12]})
     assert book.get("r").calls().find("reserve").input == {"seat": "12A"}
 
 

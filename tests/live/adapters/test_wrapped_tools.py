@@ -1,11 +1,10 @@
-"""Tools in a block that lack their wrapper, change their caller's state, or get other arguments from a reviewer."""
+"""Tools in a block that lack their wrapper, or get other arguments from a reviewer."""
 
 import functools
 import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext
-from dataclasses import dataclass
 
 import openai
 import pytest
@@ -35,14 +34,6 @@ def ask(server, *functions, messages=(HELLO,), **options):
     tools = [{"type": "function", "function": function} for function in functions]
     with Setup([], server.url).client(openai.OpenAI) as client:
         return client.chat.completions.create(model="m", messages=messages, tools=tools, **options).choices[0].message
-
-
-def test_the_refusal_shows_the_lines_to_add(server):
-    with pytest.raises(ConfigError) as refused, journaled("r", ignore_tools=["plan"]):
-        ask(server, {"name": "plan"}, {"name": "transfer_to_savings"})
-    lines = [line.strip() for line in str(refused.value).splitlines()]
-    assert "[transfer_to_savings] = journaled_tools([transfer_to_savings])" in lines
-    assert "with journaled('r', ignore_tools=['plan', 'transfer_to_savings']):" in lines
 
 
 def test_a_forced_tool_is_an_output_schema_unless_the_notebook_has_such_a_function(server, monkeypatch):
@@ -104,31 +95,6 @@ def test_a_librarys_answer_to_invalid_arguments_does_not_stop_a_batch(book, serv
         return ask(server, declared, messages=[HELLO, reply, result]).content
 
     assert list(book.map(FunctionAgent(support), ["a"], name="mails")["output"]) == ["Done."]
-
-
-@dataclass
-class Outbox:
-    sent: list[str]
-
-
-def test_a_replay_warns_of_a_lost_change_to_a_tools_context(server):
-    def post(outbox: Outbox, to: str):
-        outbox.sent.append(to)
-
-    def count(outbox: Outbox):
-        return len(outbox.sent)
-
-    post, count = journaled_tools([post, count])
-
-    def cell():
-        with journaled("r"):
-            ask(server, {"name": "post"})
-            post(Outbox([]), "ada")
-            count(Outbox([]))
-
-    cell()
-    with pytest.warns(AgentbookWarning, match="Tool post changed its arguments or its context"):
-        cell()
 
 
 @pytest.mark.parametrize(
