@@ -110,7 +110,7 @@ library-locks: $(UV) ## Pin the environments with other agent libraries. ARGS=--
 
 # The libraries use deprecated names, and leave their clients open.
 THEIR_WARNINGS := -W ignore::DeprecationWarning -W ignore::ResourceWarning
-library-edits: $(LIBRARIES)/.installed ## Kill, rerun and edit an agent of each of ten libraries in a real kernel.
+library-edits: $(LIBRARIES)/.installed ## Kill, rerun and edit an agent of each of twelve libraries in a real kernel.
 	$(WITH_LIBRARIES) -m pytest --timeout 600 -k 'not crewai' $(THEIR_WARNINGS) $(ARGS) \
 	  tests/notebook/library_edits.py tests/live/adapters/library_tools.py tests/live/adapters/test_journaled_requests.py \
 	  tests/live/adapters/test_replayed_streams.py
@@ -119,10 +119,10 @@ crewai: $(CREWAI)/.installed ## Do the same with CrewAI, and test the core with 
 	$(CREWAI)/$(SCRIPTS)/python -m pytest --timeout 600 -k 'crewai or not library_edits' $(ARGS) \
 	  tests/notebook/library_edits.py tests/unit/agents/authoring tests/unit/base/codec tests/live/book/test_run.py
 
-libraries: $(LIBRARIES)/.installed ## Test `journaled` and its pages with LangChain, LangGraph and the Agents SDK.
-	AGENTBOOK_EXHAUSTIVE=1 $(WITH_LIBRARIES) -m pytest --timeout 300 -k 'librar or openai or anthropic or lang or sdk or 07_' $(ARGS) \
+libraries: $(LIBRARIES)/.installed ## Test `journaled` and its pages with LangChain, the Agents SDK, Google ADK and deepagents.
+	AGENTBOOK_EXHAUSTIVE=1 $(WITH_LIBRARIES) -m pytest --timeout 300 -k 'librar or openai or anthropic or lang or sdk or adk or 07_' $(ARGS) \
 	  tests/live/adapters/test_any_library.py tests/live/adapters/with_libraries.py tests/live/adapters/test_conformance.py \
-	  tests/live/project/test_documented_code.py notebooks/test_examples.py
+	  tests/live/adapters/adk_and_deepagents.py tests/live/project/test_documented_code.py notebooks/test_examples.py
 
 library-kills: $(LIBRARIES)/.installed ## Kill the loops of these libraries 200 times at random.
 	cd tests && $(WITH_LIBRARIES) -m crash.library_kills $(ARGS)

@@ -206,6 +206,33 @@ def agent(prompt, model, stream):
 
 AGENTS["smolagents-code"] = AGENTS["smolagents"].replace("ToolCallingAgent", "CodeAgent")
 
+AGENTS["google-adk"] = """
+from google.adk.agents import LlmAgent, RunConfig
+from google.adk.agents.run_config import StreamingMode
+from google.adk.models import Gemini
+from google.adk.runners import InMemoryRunner
+from google.genai import types
+tools = wrapped()
+
+def agent(prompt, model, stream):
+    runner = InMemoryRunner(LlmAgent(name="clerk", model=Gemini(model=model), tools=tools))
+    runner.auto_create_session = True
+    config = RunConfig(streaming_mode=StreamingMode.SSE if stream else StreamingMode.NONE)
+    message = types.UserContent(prompt)
+    *_, last = runner.run(user_id="ada", session_id=os.urandom(8).hex(), new_message=message, run_config=config)
+    return "".join(part.text for part in last.content.parts)
+"""
+
+AGENTS["deepagents"] = """
+from deepagents import create_deep_agent
+from langchain_anthropic import ChatAnthropic
+tools = wrapped()
+
+def agent(prompt, model, stream):
+    state = create_deep_agent(ChatAnthropic(model=model, streaming=stream), tools).invoke({"messages": prompt})
+    return state["messages"][-1].text
+"""
+
 AGENTS["crewai"] = """
 import crewai
 from crewai.tools import tool
@@ -344,3 +371,24 @@ def test_a_cell_pays_only_for_what_has_changed_and_repeats_no_effect(library, tm
         assert notebook.run() == ("poem/unknown/brief/gpt-4o-mini", 2)
         assert notebook.refunds == ["42", "13"]
         assert notebook.kernel.value("bool(book.get('order').check())") == "True"
+
+
+@pytest.mark.parametrize("library", ["google-adk", "deepagents"])
+def test_a_function_agent_under_turn_is_resumed_after_a_kill(library, tmp_path):
+    def turn():
+        notebook.restart()
+        function = "def support(question):\n    return agent(question, 'gpt-4o', False)"
+        setup = f"%load_ext agentbook\n{function}\nclerk = agentbook.FunctionAgent(support)"
+        assert notebook.kernel.execute(setup).errors == []
+        return notebook.kernel.begin("%%turn clerk --run order\nRefund order-42 in tone-kind.")
+
+    with closing(Notebook(library, tmp_path)) as notebook:
+        cell = turn()
+        notebook.kernel.until(lambda: notebook.reached_answer.is_set() or cell.errors)
+        assert not cell.errors, cell.errors[0]
+        notebook.server.asked.clear()
+        cell = turn()
+        notebook.may_answer.set()
+        assert cell.wait().errors == []
+        assert notebook.kernel.value("book.get('order').wait()") == "'sent/kind/gpt-4o'"
+        assert (notebook.refunds, len(notebook.server.asked)) == (["42"], 1)

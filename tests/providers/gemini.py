@@ -52,6 +52,9 @@ class GenerateContent:
     def parts(answer: Answer, index: int) -> list[Json]:
         thought = [{"text": answer.thinking, "thought": True}] if answer.thinking else []
         calls = [{"name": call.name, "args": call.input, "id": call.id} for call in called(answer, index)]
+        for call, scripted in zip(calls, answer.calls, strict=True):
+            if scripted.id is None:
+                del call["id"]
         made: list[Json] = [{"functionCall": call} for call in calls]
         if made:  # of several calls at once, the first one is signed
             made[0]["thoughtSignature"] = signed(calls[0])

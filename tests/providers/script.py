@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True)
 class Call:
-    """A model asks for a tool."""
+    """A model asks for a tool. An empty `id` is generated; with None, Gemini sends the call without one."""
 
     name: str
     input: dict
-    id: str = ""
+    id: str | None = ""
 
 
 @dataclass(frozen=True)
