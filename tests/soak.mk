@@ -122,7 +122,8 @@ crewai: $(CREWAI)/.installed ## Do the same with CrewAI, and test the core with 
 libraries: $(LIBRARIES)/.installed ## Test `journaled` and its pages with LangChain, the Agents SDK, Google ADK and deepagents.
 	AGENTBOOK_EXHAUSTIVE=1 $(WITH_LIBRARIES) -m pytest --timeout 300 -k 'librar or openai or anthropic or lang or sdk or adk or 07_' $(ARGS) \
 	  tests/live/adapters/test_any_library.py tests/live/adapters/with_libraries.py tests/live/adapters/test_conformance.py \
-	  tests/live/adapters/adk_and_deepagents.py tests/live/project/test_documented_code.py notebooks/test_examples.py
+	  tests/live/adapters/adk_and_deepagents.py tests/live/adapters/test_steered_loops.py \
+	  tests/live/project/test_documented_code.py notebooks/test_examples.py
 
 library-kills: $(LIBRARIES)/.installed ## Kill the loops of these libraries 200 times at random.
 	cd tests && $(WITH_LIBRARIES) -m crash.library_kills $(ARGS)

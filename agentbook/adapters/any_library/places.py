@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from functools import cache, cached_property
+from functools import cached_property
 from typing import Any, NamedTuple
 
 from agentbook.adapters.any_library.formats import Json, merged, text_of
@@ -48,7 +48,7 @@ class Places:
 
     def __init__(self, request: WireRequest) -> None:
         self.request = request
-        self._conversation_until = cache(lambda length: request.with_items(request.items[:length]).conversation)
+        self._conversations: dict[int, str] = {}  # of the history's first items, by their number
 
     @cached_property
     def spoken(self) -> list[Spoken]:
@@ -79,6 +79,11 @@ class Places:
                 if key in self._replies:
                     return self._replies[key]
         return self._before_prefill(end)
+
+    def _conversation_until(self, length: int) -> str:
+        if length not in self._conversations:
+            self._conversations[length] = self.request.with_items(self.request.items[:length]).conversation
+        return self._conversations[length]
 
     def _before_prefill(self, end: int) -> int:
         """Return the end of a history, but before a reply that the model is to continue."""

@@ -8,7 +8,7 @@ import aiohttp
 import openai
 import pytest
 import requests
-from providers.script import Answer, Call, Refusal
+from providers.script import Answer, Call, Held, Refusal
 from providers.server import ModelServer
 from support.deadlines import DEADLINE
 from support.library_loops import LOOPS, Setup, openai_loop
@@ -17,6 +17,7 @@ from support.steered_loops import LOOPS_BY_FORMAT, outline
 from support.tiers import slow
 
 from agentbook import FunctionAgent, journaled, journaled_tools
+from agentbook.adapters.api import AnswerStopped
 from agentbook.views.chat import transcript
 from agentbook.views.run_facts import RunFacts
 
@@ -48,7 +49,7 @@ class Desk:
         def lookup(order: int) -> str:
             """Find an order."""
             while self.steers:
-                self.book.get("r").steer(self.steers.pop(0))
+                self.book.get(journaled.key().split(".")[1]).steer(self.steers.pop(0))
             return "lost"
 
         def refund(cents: int) -> str:
@@ -261,6 +262,31 @@ def test_a_fork_reuses_the_replies_after_a_steer(desk):
     run = desk.book.start(FunctionAgent(lambda message: openai_loop(message, setup), name="support"), ASK, run_id="r")
     run.wait()
     assert (run.fork("same", at="refund", pretend={"refund": "paid 50"}).wait(), len(desk.told)) == ("Done.", 3)
+    run.fork("other", at="2.steer", value="All of it.", pretend={"refund": "paid 100"}).wait()
+    assert desk.told[3:] == [[*STEERED[:3], "All of it."], [*STEERED[:3], "All of it.", "refund()", "paid 100"]]
+
+
+def test_a_try_repeats_a_steer_with_the_replies_that_it_reuses(desk):
+    setup = desk.setup()
+
+    def start(function):
+        return desk.book.start(FunctionAgent(function, name="support"), ASK, cell="r")
+
+    start(lambda message: openai_loop(message, setup)).wait()
+    edited = start(lambda message: openai_loop(message, setup).upper())
+    assert (edited.wait(), desk.paid, len(desk.told)) == ("DONE.", [50], 3)
+
+
+def test_a_follow_up_after_a_stop_has_the_calls_before_the_stop(desk):
+    desk.failures.append(held := Held(Answer("Done."), after=1))
+    setup = desk.setup(stream=True)
+    run = desk.start(lambda message: openai_loop(message, setup))
+    assert held.reached.wait(DEADLINE)
+    run.stop()
+    run.wait()
+    held.released.set()
+    run.follow_up("Thanks.")
+    assert (run.wait(), desk.told[-1]) == ("Done.", [*STEERED, AnswerStopped.note, "Thanks."])
 
 
 def _with_aiohttp(url, body):

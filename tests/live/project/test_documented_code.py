@@ -38,7 +38,7 @@ USER_PAGES = [page for page in PAGES if not page.startswith(("docs/contributing/
 PYDANTIC_AI = "docs/how-to/pydantic-ai.md"
 NOT_INSTALLED = ["docs/how-to/frameworks.md"]
 """`make soak NAME=libraries` installs their libraries, and runs these pages."""
-CONVERSATION = (Answer(calls=(Call("refund", {"order": 42}),)), Answer("Order 42 is refunded."))
+CONVERSATION = (Answer(calls=(Call("refund", {"order": 42}),)), Answer("Order 42 is refunded."), Answer("On Monday."))
 
 
 def has_untested_cells(page: str) -> bool:
