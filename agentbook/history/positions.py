@@ -5,6 +5,7 @@
 | the model request of turn 2, and its first tool call | ``2.0``, ``2.1`` |
 | the same in the turn's second attempt | ``2.0·2``, ``2.1·2`` |
 | a message that joined in turn 2 | ``2.steer``, ``2.follow_up`` |
+| a call of the agent that summarizes the history for turn 2 | ``2.summarize/summarizer/1.0`` |
 | a step, question or sleep | its name: ``charge``, then ``charge·2`` |
 | a step inside a tool, and the tool's approval | ``2.1/charge``, ``2.1/approval`` |
 | a call of a sub-agent, or of an agent inside a workflow | ``2.1/1.0``, ``clerk/1.0`` |
@@ -36,6 +37,8 @@ from agentbook.history.calls import Call, Event
 # The names that `AgentSession` gives its steps: ``model-2``, ``model-2r1``, ``refund-2.1``.
 _ADAPTER_MODEL = re.compile(r"model-(?P<turn>\d+)(r(?P<retries>\d+))?(?P<repeat>·\d+)?")
 _ADAPTER_TOOL = re.compile(r".+?-(?P<turn>\d+)(r(?P<retries>\d+))?\.(?P<index>\d+|#[^·]*)(?P<repeat>·\d+)?")
+# An operation that precedes a request, such as a summary: ``compaction.summarize-44136fa3-2``.
+_ADAPTER_OPERATION = re.compile(r".+\.(?P<operation>\w+)-\w+-(?P<turn>\d+)(r(?P<retries>\d+))?(?P<repeat>·\d+)?")
 _FIRST_INVOCATION = "agent"
 
 
@@ -151,7 +154,9 @@ class Positions:
         else:
             above = _Place("", record.iteration + 1)
         if scope in self._scopes:
-            match = _ADAPTER_MODEL.fullmatch(last) or _ADAPTER_TOOL.fullmatch(last)
+            match = (
+                _ADAPTER_MODEL.fullmatch(last) or _ADAPTER_TOOL.fullmatch(last) or _ADAPTER_OPERATION.fullmatch(last)
+            )
             if match:
                 self._places[name] = self._of_adapter_call(scope, above, match.groupdict())
                 return self._places[name]
@@ -171,7 +176,7 @@ class Positions:
         named_index = parts.get("index", "0")
         index = int(named_index) if named_index.isdigit() else self._last_index[whole_turn] + 1
         self._last_index[whole_turn] = max(index, self._last_index[whole_turn])
-        place = _in_turn(turn, index, int(parts["retries"] or 0) + 1)
+        place = _in_turn(turn, parts.get("operation", index), int(parts["retries"] or 0) + 1)
         return above.below(place.position + (parts["repeat"] or ""))
 
 

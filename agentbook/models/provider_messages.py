@@ -13,6 +13,7 @@ from typing import Any, cast
 from pydantic import JsonValue
 from pydantic_ai.messages import (
     BinaryContent,
+    CompactionPart,
     ImageUrl,
     ModelMessage,
     ModelMessagesTypeAdapter,
@@ -379,6 +380,8 @@ def _our_messages(message: ModelMessage, *, is_first: bool) -> Iterator[Message]
             case UserPromptPart() | RetryFeedbackPart():
                 yield UserMessage(content=encode(as_json(part.content), "prompt"))
             case SystemPromptPart() if not is_first:
+                yield UserMessage(content=encode(part.content, "prompt"), source="note")
+            case CompactionPart():  # the summary that has replaced the earlier messages
                 yield UserMessage(content=encode(part.content, "prompt"), source="note")
             case _:
                 pass  # the first system prompts are part of the instructions

@@ -26,6 +26,7 @@ import agentbook
 from agentbook import OutcomeUnknown, ToolCall, ToolError
 from agentbook.adapters import api
 from agentbook.adapters.api import AdapterCall, AdapterResult, RunningCall, as_json
+from agentbook.adapters.pydantic_ai.harness import with_known_options
 from agentbook.adapters.pydantic_ai.messages import FILES, plain_images, restore_plain_images
 from agentbook.models.interop import content_of
 
@@ -229,12 +230,13 @@ def _running_code(tool: Any, declared: agentbook.Tool[..., Any], schema: Any) ->
 class _Revealing(WrapperToolset[Any]):
     """Reports an unknown outcome if an error of an unsafe call hides a timeout or a lost connection.
 
-    It also gives each tool that was made from an `agentbook.Tool` the options of that tool.
+    It also gives each tool that was made from an `agentbook.Tool` the options of that tool, and the harness's tools
+    theirs.
     """
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
         offered = await self.wrapped.get_tools(ctx)
-        return {name: _with_declared_options(tool) for name, tool in offered.items()}
+        return {name: with_known_options(ctx, _with_declared_options(tool)) for name, tool in offered.items()}
 
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]

@@ -43,6 +43,9 @@ PRETEND = "pretend"
 """The `Call.source` of a call that returned a value from ``pretend=``."""
 
 FOR_REAL = "This run is a fork, but the call would run for real."
+_UNKNOWN_OPERATION = (
+    "The agent's library makes it, and it may have effects. To allow it each time, pass live=[{name!r}]."
+)
 
 
 _LIVE_AND_PRETEND = TypeAdapter(tuple[set[str], dict[str, Any]], config={"defer_build": codec.DEFER_BUILD})
@@ -206,6 +209,8 @@ class ForkInterceptor(Copier):
             self._permitted.add(call.key)
             self._progress.has_new_effect |= not is_read
             return None
+        if isinstance(call, NewStep) and call.role is not None and call.role.kind == "internal":
+            return AskApproval(f"{FOR_REAL} {_UNKNOWN_OPERATION.format(name=call.name)}")
         return None if is_read else AskApproval(FOR_REAL)
 
     def pretends(self, name: str) -> bool:

@@ -292,7 +292,9 @@ def _outermost(call: Call) -> Call:
     outermost = call
     enclosing = call.within or call.parent
     while enclosing is not None:
-        if enclosing.kind == "tool" and enclosing.child is None:
+        # An adapter also nests the agents that run after a tool's step, for its hooks or as its sub-agent.
+        has_ended = enclosing.is_named and enclosing.end is not None and enclosing.end.seq < call.events[0].seq
+        if enclosing.kind == "tool" and enclosing.child is None and not has_ended:
             outermost = enclosing
         enclosing = enclosing.within or enclosing.parent
     return outermost

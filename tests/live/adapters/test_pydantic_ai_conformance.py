@@ -5,11 +5,12 @@ import itertools
 import uuid
 
 import pytest
-from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
 
 import agentbook
 from agentbook import Durable, Settings
 from agentbook.durable.journal.records import StepAttempt, StepError, StepValue
+
+conformance = pytest.importorskip("pydantic_ai.durable_exec.conformance", reason="Pydantic AI ships it since 2.82")
 
 
 class Engine:
@@ -50,7 +51,7 @@ class Engine:
         records = [each for each in run.handle.journal() if isinstance(each, StepAttempt | StepValue | StepError)]
         units, failed = ([each.name for each in records if type(each) is kind] for kind in (StepValue, StepError))
         assert any("/model-" in name for name in units)
-        return EngineRun(id_, output, units=units, failed=failed), records
+        return conformance.EngineRun(id_, output, units=units, failed=failed), records
 
 
 async def copy(records, cell):
@@ -58,7 +59,7 @@ async def copy(records, cell):
         await (await cell.turn.journal()).writer.append(record)
 
 
-class TestDurable(DurableEngineSuite):
+class TestDurable(conformance.DurableEngineSuite):
     @pytest.fixture(scope="class")
     @staticmethod
     def engine(server):
