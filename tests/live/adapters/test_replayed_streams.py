@@ -185,6 +185,7 @@ def test_a_long_stream_takes_little_more_space_than_its_text(book, provider, nam
     api.serve(provider, api.events(reply))
     with journaled("r"):
         post(provider, api.path)
+    assert "$blob" not in stored(book)
     assert len(stored(book)) < 4 * len("".join(tokens * 3))
 
 
@@ -314,7 +315,9 @@ def test_the_caller_gets_a_reported_failure_although_the_connection_then_breaks(
 
 @pytest.mark.parametrize("stream", [False, True])
 def test_a_reported_failure_of_a_request_with_remote_tools_halts(book, provider, stream):
-    failed = as_response([FAILED_STREAMS["response.failed"][1]], RESPONSES) if stream else FAILED_RESPONSE
+    failed = {**FAILED_RESPONSE, "error": {"code": "server_error"}}  # a code of 502 alone would make it unknown
+    if stream:
+        failed = as_response([{"type": "response.failed", "response": failed}], RESPONSES)
     provider.routes[RESPONSES] = lambda _: failed
     for _ in range(2):
         with pytest.raises(ResumeHalt), journaled("r"):
