@@ -16,7 +16,7 @@ import threading
 import uuid
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import cached_property
 from types import SimpleNamespace
 from typing import Any, NotRequired, TypedDict
@@ -233,21 +233,25 @@ class ContextChanges:
             return ""
         return codec.digest(self._redactor.value(snapshot.outline(value)))[:16]
 
-    def restore(self, changes: Iterable[Change], roots: Mapping[str, object]) -> dict[str, str]:
-        """Repeat a call's changes on the objects that it receives now. Return where that failed, and why."""
+    def restore(self, changes: Iterable[Change], roots: Mapping[str, object], *, is_untrusted: bool) -> dict[str, str]:
+        """Repeat a call's changes on the objects that it receives now. Return where that failed, and why.
+
+        Args:
+            is_untrusted: the changes come from a file, so decoding them must run no code of their classes.
+        """
         missing: dict[str, str] = {}
         with self._lock:
             now = ContextSnapshot(roots)
             for change in changes:
                 try:
-                    problem = change.get("lost") or self._restore(change, now)
+                    problem = change.get("lost") or self._restore(change, now, is_untrusted=is_untrusted)
                 except Exception as error:  # noqa: BLE001 - classes, setters and validators are user code
                     problem = f"restoring it raised {type(error).__name__}"
                 if problem:
                     missing[change["where"]] = problem
         return missing
 
-    def _restore(self, change: Any, now: ContextSnapshot) -> str | None:
+    def _restore(self, change: Any, now: ContextSnapshot, *, is_untrusted: bool) -> str | None:
         path = _path_of(change)
         present = self._digest(now, path)
         if present == change["after"]:
@@ -259,7 +263,12 @@ class ContextChanges:
                 return None
             if not any(present in (other["before"], other["after"]) for other in earlier):
                 return "it had another value before the call"
-        value = codec.decode(change["value"]) if "value" in change else _ABSENT
+        value = _ABSENT
+        if "value" in change:
+            with codec.untrusted() if is_untrusted else nullcontext():
+                value = codec.decode(change["value"])
+            if is_untrusted and not codec.equal(codec.encode(value), change["value"]):
+                return "a recording cannot restore an object of its class"
         _put(now, path, value, in_place=change["in_place"])
         return None
 
@@ -275,7 +284,8 @@ class ContextChanges:
 
 
 def _path_of(change: Any) -> Path:
-    keys: Any = codec.decode(change["path"])
+    with codec.untrusted():
+        keys: Any = codec.decode(change["path"])
     return tuple(keys)
 
 

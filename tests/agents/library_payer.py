@@ -5,7 +5,7 @@ import sys
 import time
 from pathlib import Path
 
-from support.library_loops import LOOPS, Setup
+from support.library_loops import KILLED_LOOPS, Setup
 
 from agentbook import journaled, journaled_tools
 
@@ -30,6 +30,6 @@ name, *options = sys.argv[1].split("+")
 stream = "stream" in options
 once = dict.fromkeys(("pay", "wire"), sys.argv[2] + ":{order}") if "once" in options else None
 # Each tool is called in many turns, also after one of its calls was interrupted.
-tools = journaled_tools(map(LOOPS[name].as_tool, (pay, wire)), on_unknown="tell_model", once=once)
+tools = journaled_tools(map(KILLED_LOOPS[name].as_tool, (pay, wire)), on_unknown="tell_model", once=once)
 with journaled(sys.argv[2]):
-    print(LOOPS[name](str(LEDGER), Setup(tools, os.environ["ANTHROPIC_BASE_URL"], stream=stream, thread="t")))
+    print(KILLED_LOOPS[name](str(LEDGER), Setup(tools, os.environ["ANTHROPIC_BASE_URL"], stream=stream, thread="t")))

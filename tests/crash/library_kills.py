@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from agents.program import program
 from crash import pydantic_ai_kills
-from support.library_loops import LOOPS, SLOW_IMPORTS
+from support.library_loops import KILLED_LOOPS, SLOW_IMPORTS
 from support.processes import ROOT, environment
 
-WAYS = [f"{name}{options}" for options in ("", "+stream+once", "+stream", "+once") for name in LOOPS]
+WAYS = [f"{name}{options}" for options in ("", "+stream+once", "+stream", "+once") for name in KILLED_LOOPS]
 
 
 class Trial(pydantic_ai_kills.Trial):
@@ -21,4 +21,4 @@ class Trial(pydantic_ai_kills.Trial):
 
 
 if __name__ == "__main__":
-    pydantic_ai_kills.main(__doc__, Trial, WAYS, SLOW_IMPORTS)
+    pydantic_ai_kills.main(__doc__, Trial, WAYS, (*SLOW_IMPORTS, "deepagents", "google.adk.runners"))

@@ -203,6 +203,32 @@ async def agents_sdk_loop(prompt, setup, **options):
         return result.final_output
 
 
+async def adk_loop(prompt, setup):
+    """Google ADK with Gemini, in a session with a random id."""
+    from google.adk.agents import LlmAgent, RunConfig
+    from google.adk.agents.run_config import StreamingMode
+    from google.adk.models import Gemini
+    from google.adk.runners import InMemoryRunner
+    from google.genai import types
+
+    model = Gemini(model="gemini-2.5-flash", base_url=setup.url)
+    runner = InMemoryRunner(LlmAgent(name="clerk", model=model, instruction=setup.instructions, tools=setup.tools))
+    session = await runner.session_service.create_session(app_name=runner.app_name, user_id="ada")
+    config = RunConfig(streaming_mode=StreamingMode.SSE if setup.stream else StreamingMode.NONE)
+    message = types.UserContent(prompt)
+    events = runner.run_async(user_id="ada", session_id=session.id, new_message=message, run_config=config)
+    *_, last = [event async for event in events]
+    return "".join(part.text for part in last.content.parts)
+
+
+def deepagents_loop(prompt, setup):
+    """`create_deep_agent`, synchronous, with its built-in tools on offer."""
+    from deepagents import create_deep_agent
+
+    model = ChatAnthropic(model=setup.model, base_url=setup.url, api_key=KEY, streaming=setup.stream)
+    return str(create_deep_agent(model, setup.tools).invoke({"messages": prompt})["messages"][-1].text)
+
+
 def _tell_error(_, error):
     return f"Error: {error}"
 
@@ -247,3 +273,6 @@ if WITH_LIBRARIES:
             agents_sdk_loop, agents.function_tool(strict_mode=False, failure_error_function=_tell_error)
         ),
     }
+
+KILLED_LOOPS = LOOPS | {"google-adk": Loop(adk_loop), "deepagents": Loop(deepagents_loop)}
+"""The loops of `make soak NAME=library-kills`. The last two take too long to import for every test."""

@@ -173,6 +173,6 @@ class RecordedCall:
 def _without_note(result: AdapterResult) -> dict[str, object]:
     """Return a result without the note of its reviewer, who will be asked again."""
     if result.error is None:
-        return {"output": result.output}
+        return {"output": result.output, **(result.payload or {})}  # with what it changed in its context
     message = result.error.message.removeprefix(f"{result.note}\n")
     return {"error": {"type": result.error.type, "message": message}}

@@ -204,7 +204,12 @@ def _use_of_outcome(outcome: Any) -> Use:
     result = outcome["result"]
     if "error" in result:
         return Use(error=ToolError(result["error"]["type"], result["error"]["message"]), source=_SOURCE)
-    return Use(codec.decode(result["output"]), source=_SOURCE)
+    output = codec.decode(result["output"])
+    if "changes" not in result:
+        return Use(output, source=_SOURCE)
+    # The adapter decodes the values in these changes later, when it restores a tool's context.
+    payload = {"changes": codec.decode(result["changes"]), "is_untrusted": True}
+    return Use(codec.Encoded(codec.encode({"output": output, "error": None, "payload": payload})), source=_SOURCE)
 
 
 def _uses_state(call: NewCall) -> bool:

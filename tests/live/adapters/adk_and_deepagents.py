@@ -11,11 +11,12 @@ import pytest
 from deepagents import create_deep_agent
 from deepagents.backends import CompositeBackend, FilesystemBackend, LocalShellBackend, StateBackend, StoreBackend
 from deepagents.middleware.summarization import SummarizationMiddleware
-from google.adk.agents import LlmAgent, LoopAgent, SequentialAgent
+from google.adk.agents import BaseAgent, LlmAgent, LoopAgent, ParallelAgent, SequentialAgent
 from google.adk.artifacts import FileArtifactService, InMemoryArtifactService
+from google.adk.events import Event
 from google.adk.runners import Runner
 from google.adk.sessions import InMemorySessionService
-from google.adk.tools import BaseTool, FunctionTool, ToolContext, exit_loop
+from google.adk.tools import BaseTool, FunctionTool, ToolContext, exit_loop, load_artifacts, load_memory
 from google.adk.tools.agent_tool import AgentTool
 from google.genai import types
 from langchain.agents.middleware import TodoListMiddleware
@@ -23,6 +24,7 @@ from langchain_anthropic import ChatAnthropic
 from langgraph.store.memory import InMemoryStore
 from providers.script import Answer, Call
 from providers.server import ModelServer
+from pydantic import BaseModel
 from support.library_shop import Crash, calls
 
 from agentbook import AgentbookWarning, journaled, journaled_tools
@@ -117,6 +119,36 @@ def test_adk_transfers_to_an_agent_whose_tool_is_an_agent(replies):
     for _ in range(2):
         session = run_adk(reception)
         assert (session.state, session.events[-1].author) == ({"seat": "12A"}, "manager")
+
+
+def test_the_tools_that_adk_adds_for_a_schema_and_for_artifacts_need_no_wrapper(replies):
+    class Bill(BaseModel):
+        total: int
+
+    tools = [load_artifacts, load_memory]
+    cashier = LlmAgent(name="cashier", model=GEMINI, tools=tools, output_schema=Bill, output_key="bill")
+    replies += [calls(("set_model_response", {"total": 9}))]
+    assert run_adk(cashier).state == run_adk(cashier).state == {"bill": {"total": 9}}
+
+
+def test_a_tool_is_not_blamed_for_what_a_parallel_adk_agent_has_stored(replies):
+    async def wait(tool_context: ToolContext) -> str:
+        while "lock" not in tool_context.state:  # noqa: ASYNC110 - the state has no event
+            await asyncio.sleep(0.01)
+        return "ready"
+
+    class Locker(BaseAgent):
+        async def _run_async_impl(self, context):
+            while not any(event.get_function_calls() for event in context.session.events):  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+            await asyncio.sleep(0.5)  # the test is only stricter if the tool has started by then
+            context.session.state["lock"] = asyncio.Lock()
+            yield Event(author=self.name, invocation_id=context.invocation_id, branch=context.branch)
+
+    waiter = LlmAgent(name="waiter", model=GEMINI, tools=journaled_tools([wait]))
+    both = ParallelAgent(name="both", sub_agents=[waiter, Locker(name="locker")])
+    replies += [calls(("wait", {})), DONE]
+    assert len(run_adk(both).events) == len(run_adk(both).events)
 
 
 def reporting_agent():

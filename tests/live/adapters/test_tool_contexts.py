@@ -15,6 +15,7 @@ from providers.script import Answer
 from providers.server import ModelServer
 from support.library_loops import Setup
 
+import agentbook
 from agentbook import AgentbookWarning, journaled, journaled_tools
 
 SECRET = "s3cr3t-t0ken-0123"
@@ -44,8 +45,8 @@ class Customer:
 def in_block(book):
     """Returns a function that makes calls in a block, after one request."""
 
-    def in_block(*calls):
-        with journaled("r"), Setup([], server.url).client(openai.OpenAI) as client:
+    def in_block(*calls, run_id="r"):
+        with journaled(run_id), Setup([], server.url).client(openai.OpenAI) as client:
             client.chat.completions.create(model="m", messages=[{"role": "user", "content": "Hello."}])
             for call in calls:
                 call()
@@ -166,3 +167,26 @@ def test_a_tool_that_raises_after_a_change_warns_at_once(in_block):
 
     with pytest.warns(AgentbookWarning, match="then raised ValueError"), pytest.raises(ValueError, match="tea"):
         in_block(fail(Order()))
+
+
+@dataclass
+class Voucher:
+    code: str
+
+    def __hash__(self):  # a recording's author could choose a class with any code here
+        return hash(self.code)
+
+
+def test_a_recorded_tool_has_its_changes_but_runs_no_code_of_their_classes(in_block, tmp_path, request):
+    @wrapped
+    def note(notes, item):
+        notes |= {"price": Decimal(2), "voucher": Voucher(item)}
+
+    request.addfinalizer(lambda: agentbook.record(None))
+    agentbook.record(tmp_path / "shop.jsonl", tools=["tool"])
+    in_block(note({}))
+    agentbook.record(tmp_path / "shop.jsonl", tools=["tool"], recorded=True)
+    notes = {}
+    with pytest.warns(AgentbookWarning, match="voucher.* because a recording cannot restore"):
+        in_block(note(notes), run_id="in-ci")
+    assert notes == {"price": Decimal(2)}
