@@ -132,17 +132,18 @@ def test_the_tools_that_adk_adds_for_a_schema_and_for_artifacts_need_no_wrapper(
 
 
 def test_a_tool_is_not_blamed_for_what_a_parallel_adk_agent_has_stored(replies):
+    started, stored = asyncio.Event(), asyncio.Event()
+
     async def wait(tool_context: ToolContext) -> str:
-        while "lock" not in tool_context.state:  # noqa: ASYNC110 - the state has no event
-            await asyncio.sleep(0.01)
+        started.set()
+        await stored.wait()
         return "ready"
 
     class Locker(BaseAgent):
         async def _run_async_impl(self, context):
-            while not any(event.get_function_calls() for event in context.session.events):  # noqa: ASYNC110
-                await asyncio.sleep(0.01)
-            await asyncio.sleep(0.5)  # the test is only stricter if the tool has started by then
+            await started.wait()
             context.session.state["lock"] = asyncio.Lock()
+            stored.set()
             yield Event(author=self.name, invocation_id=context.invocation_id, branch=context.branch)
 
     waiter = LlmAgent(name="waiter", model=GEMINI, tools=journaled_tools([wait]))
