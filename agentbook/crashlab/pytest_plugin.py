@@ -7,6 +7,7 @@ import tempfile
 import time
 from collections.abc import Generator
 from contextlib import ExitStack
+from typing import Any
 
 import pytest
 
@@ -14,6 +15,8 @@ from agentbook.base.settings import Settings
 from agentbook.book import Book, RunInfo
 from agentbook.book import open as open_book
 from agentbook.book.monitoring.audit import audit
+from agentbook.book.recordings.environment import OFFLINE
+from agentbook.crashlab.notebook_outputs import comparable
 from agentbook.jetstream.server import embedded
 from agentbook.models.model import FORCED
 
@@ -83,6 +86,8 @@ class _Notebooks:
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_call(self, item: pytest.Item) -> Generator[None]:
+        if hasattr(item, "compare_outputs"):
+            _compare_only_user_outputs(item)
         yield
         if item is self._last and self._settings is not None and self._settings.dir.exists():
             _assert_no_run_is_broken(self._settings)
@@ -99,9 +104,22 @@ class _Notebooks:
         environment.setenv("AGENTBOOK_DIR", f"{folder}/store")
         environment.setenv("AGENTBOOK_SERVER_GRACE", "2")
         environment.setenv(FORCED, "recorded")
+        for name, value in OFFLINE.items():  # also over a real key, with which a cell outside of any block would pay
+            environment.setenv(name, value)
+        environment.delenv("GEMINI_API_KEY", raising=False)
         settings = Settings.from_environment()
         self._cleanup.callback(embedded.down, settings, force=True)
         return settings
+
+
+def _compare_only_user_outputs(item: Any) -> None:
+    """Make a cell of nbval pass over what agentbook displays. Its patterns could only mask text within an output."""
+    compare = item.compare_outputs
+
+    def compare_outputs(new: Any, saved: Any, **options: Any) -> bool:
+        return compare(comparable(item.cell.source, new), comparable(item.cell.source, saved), **options)
+
+    item.compare_outputs = compare_outputs
 
 
 def _assert_no_run_is_broken(settings: Settings) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 from agentbook import OutcomeUnknown
 from agentbook.adapters.any_library.context import BlockStopped, OpenBlock, current_block, current_tool
-from agentbook.adapters.any_library.formats import UNREADABLE
+from agentbook.adapters.any_library.formats import UNREADABLE, Json
 from agentbook.adapters.any_library.matching import Outgoing, RequestFailed, RequestLeft
 from agentbook.adapters.any_library.offered_tools import journaled_names
 from agentbook.adapters.any_library.places import with_insertions
@@ -20,7 +20,7 @@ from agentbook.adapters.any_library.recorded_requests import model_description, 
 from agentbook.adapters.any_library.routes import HttpRequest, read_request
 from agentbook.adapters.any_library.streams import EventReader, join_secrets, json_in, with_joined_secrets
 from agentbook.adapters.any_library.wire import HttpResponse
-from agentbook.adapters.api import CredentialFinder, is_replaying
+from agentbook.adapters.api import CredentialFinder, is_recording, is_replaying
 
 
 class HttpCall(ABC):
@@ -230,6 +230,12 @@ class Exchange:
             failure.__context__ = OutcomeUnknown("the provider may have called remote tools before it failed")
         return failure
 
+    def note_left(self, response: HttpResponse, events: list[Json]) -> None:
+        """Keep the start of a stream that its caller has closed. In CI, the caller will stop at the same place."""
+        if is_recording():
+            self._note_credentials(response)
+            self.outgoing.received = self.outgoing.request.payload(response, events, self._redactor.text)
+
     def _note_credentials(self, response: HttpResponse) -> None:
         """Learn the credentials in a reply. It may echo an earlier request, which this block has never seen."""
         if self._is_download:  # a file is the user's data
@@ -343,5 +349,6 @@ class StreamRelay:
             return None
         self._is_settled = True
         if error is None:
+            self._exchange.note_left(self._head._replace(content=bytes(self._reader.received)), self._reader.events)
             return _failure(ConnectionError("the caller closed the stream before its end"), was_left=True)
         return _failure(error)

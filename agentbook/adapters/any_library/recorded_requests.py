@@ -54,6 +54,8 @@ class RecordedRequests:
                 call.add(kind, _stored(outcome))
             elif not isinstance(outcome, RequestLeft):  # the code may take a fallback, which CI must take too
                 call.add("failure", _stored_failure(outcome))
+            elif outgoing.received is not None:
+                call.add("failure", _stored_failure(RequestFailed(str(outcome), payload=outgoing.received)))
             return outcome
 
 

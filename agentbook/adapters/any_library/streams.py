@@ -70,6 +70,7 @@ class EventReader:
 
     Attributes:
         received: all bytes so far.
+        events: the events among them.
         is_complete: True once the last event has arrived.
         failure: the first failure that an event has reported.
     """
@@ -81,7 +82,7 @@ class EventReader:
         self._separator = _EVENT_END if stream_type == EVENT_STREAM else _LINE_END
         self._format = format_
         self._tools = tools
-        self._events: list[Json] = []
+        self.events: list[Json] = []
         self._parsed = 0
         self._released = 0
         self._is_ending = False
@@ -117,7 +118,7 @@ class EventReader:
                 raise
         if self._format and not (self._is_ending or self.failure):
             raise ValueError("the stream ended before its last event")
-        return self._events
+        return self.events
 
     def _parse(self, end: int) -> Piece:
         """Read the event that ends at this offset, and return its part of the preview."""
@@ -134,7 +135,7 @@ class EventReader:
         if not data.startswith(b"{"):
             return Piece()
         event = json.loads(data)
-        self._events.append(event)
+        self.events.append(event)
         self.failure = self.failure or failure_in(event)
         if self._format is None:
             self._has_call |= any(json.dumps(name).encode() in data for name in self._tools)
@@ -144,7 +145,7 @@ class EventReader:
         self.is_complete = self._format.is_last(event)
         text = self._format.text_piece(event)
         with suppress(*UNREADABLE):  # a preview must not fail a reply
-            return Piece(text, self._format.reasoning_piece(event), self._format.provider_tool(self._events))
+            return Piece(text, self._format.reasoning_piece(event), self._format.provider_tool(self.events))
         return Piece(text)
 
 

@@ -12,7 +12,7 @@ from agentbook.base import codec
 from agentbook.base.differences import first_difference
 from agentbook.base.errors import NotRecorded
 from agentbook.book.recordings.exchanges import BlockExchange, Json
-from agentbook.book.recordings.recorded_model import RunChoice, book_in, masked_keys, renamed_keys
+from agentbook.book.recordings.recorded_model import RunChoice, book_in, changed_request, masked_keys, renamed_keys
 from agentbook.models.model import BlockCall
 
 _MOST_POLLS = 20
@@ -68,11 +68,8 @@ class BlockOutcomes:
         if not similar:
             return NotRecorded(f"{self._source} has no {_kind(call)} {_subject(call)}. {self._advice}")
         changed = str(first_difference((from_json(_masked(other)) for other in similar), from_json(_masked(call))))
-        return NotRecorded(
-            f"{self._source} has no answer to this {_kind(call)} {_subject(call)} in run {call.run}. The first field "
-            f"that differs from the nearest recorded one is\n  {changed}\n{self._advice}",
-            changed,
-        )
+        summary = f"{self._source} has no answer to this {_kind(call)} {_subject(call)}"
+        return changed_request(summary, changed, self._advice)
 
 
 def _is_read(call: BlockCall) -> bool:

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import difflib
-import json
 import re
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import replace
 from functools import cached_property
 from os import PathLike
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from pydantic import JsonValue
 from pydantic_core import from_json, to_json
 
 from agentbook.base import codec
+from agentbook.base.differences import first_difference
 from agentbook.base.errors import ConfigError, NotRecorded
 from agentbook.base.ids import BOOK_PREFIX, root_of
 from agentbook.book import LoadedRun, Run
@@ -26,11 +25,6 @@ from agentbook.models import Message, ModelReply, ModelRequest, ToolMessage
 from agentbook.models.model import RECORDED, as_recorded, requesting_run
 from agentbook.models.plain_values import as_read
 from agentbook.models.scripted import words
-from agentbook.views.untrusted_text import clipped
-
-_MAX_PARTS = 4
-_MAX_LINES = 12
-_MAX_WIDTH = 200
 
 Payload = TypeVar("Payload", ModelRequest, ModelReply)
 Found = TypeVar("Found", bound=AnyExchange)
@@ -82,7 +76,7 @@ class RecordedModel:
         self._pace = stream
 
     async def respond(self, request: ModelRequest) -> ModelReply:
-        """Return the recorded reply. Raises `NotRecorded`, with a diff, if the request was not recorded."""
+        """Return the recorded reply. Raises `NotRecorded`, with the changed field, if the request was not recorded."""
         return self._replies.reply_to(request, requesting_run())
 
     async def stream(self, request: ModelRequest) -> AsyncGenerator[str | ModelReply, None]:
@@ -194,12 +188,12 @@ class Replies:
                 f"{self._source} ends too early: the conversation needs reply {request.replies + 1}, which was not "
                 f"recorded. {self._advice}"
             )
-        changed = changes(nearest.request, request)
-        return NotRecorded(
-            f"{self._source} has no reply to this request, because the request has changed (- recorded, + "
-            f"now):\n{changed}\n{self._advice}",
-            changed,
-        )
+        changed = str(first_difference([_fields(nearest.request)], _fields(request)))
+        return changed_request(f"{self._source} has no reply to this request", changed, self._advice)
+
+
+def changed_request(summary: str, changed: str, advice: str) -> NotRecorded:
+    return NotRecorded(f"{summary}. The first field that differs (recorded → now):\n{changed}\n{advice}", changed)
 
 
 class RunChoice:
@@ -288,51 +282,9 @@ def _prefix_length(exchange: Exchange, request: ModelRequest) -> int:
     return len(after) if request.messages[: len(after)] == after else 0
 
 
-def changes(recorded: ModelRequest, attempted: ModelRequest) -> str:
-    old = _parts(recorded)
-    new = _parts(attempted)
-    changed = (name for name in old | new if old.get(name) != new.get(name))
-    diffs = [f"{name}:\n{_difference(old.get(name, ''), new.get(name, ''))}" for name in changed]
-    if len(diffs) > _MAX_PARTS:
-        diffs[_MAX_PARTS:] = [f"… and {len(diffs) - _MAX_PARTS} more that differ"]
-    return "\n".join(diffs)
-
-
-def _parts(request: ModelRequest) -> dict[str, str]:
-    fields = cast("dict[str, JsonValue]", codec.encode(request.model_dump(), "request"))
-    messages = cast("list[dict[str, JsonValue]]", fields.pop("messages"))
-    tools = cast("list[dict[str, JsonValue]]", fields.pop("tools"))
-    parts = {"the instructions": _text(fields.pop("system"))}
-    parts |= {f"tool {tool['name']}": _text(tool) for tool in tools}
-    # Compare any other request fields generically.
-    parts |= {name: _text(value) for name, value in fields.items() if value not in (None, [], {}, "")}
-    for number, message in enumerate(messages, start=1):
-        parts[f"message {number} ({_speaker(message)})"] = _text(message)
-    return parts
-
-
-def _speaker(message: dict[str, JsonValue]) -> str:
-    if message["role"] == "tool":
-        return f"the result of {message['name']}"
-    if message["role"] == "assistant":
-        return "of the model"
-    return str(message.get("source", message["role"]))
-
-
-def _text(value: JsonValue) -> str:
-    if isinstance(value, str):
-        return value
-    if isinstance(value, dict):
-        value = {name: item for name, item in value.items() if item not in (None, [], {})}
-    return json.dumps(value, indent=1, ensure_ascii=False)
-
-
-def _difference(old: str, new: str) -> str:
-    lines = [
-        f"  {line[0]} {clipped(line[2:], _MAX_WIDTH)}"
-        for line in difflib.ndiff(old.splitlines(), new.splitlines())
-        if line[:2] in ("- ", "+ ")
-    ]
-    if len(lines) > _MAX_LINES:
-        lines[_MAX_LINES:] = [f"  … {len(lines) - _MAX_LINES} more lines"]
-    return "\n".join(lines)
+def _fields(request: ModelRequest) -> JsonValue:
+    """Return a request as an error compares it: the tools by name, so that a new one does not shift the others."""
+    fields = cast("dict[str, Any]", codec.encode(request.model_dump(), "request"))
+    messages = fields.pop("messages")
+    by_name = {tool["name"]: tool for tool in fields["tools"]}
+    return {**fields, "tools": by_name, "messages": messages, "order of tools": list(by_name)}

@@ -148,7 +148,7 @@ class _Comparison:
             with requesting_for(dry_run.run.run, self._redactor):
                 await ask(self._model, request, lambda _: None)
         except NotRecorded as error:
-            return _Drift(f" the model's request has changed (- recorded, + now):\n{error.changed or error}")
+            return _Drift(f" the model's request has changed (recorded → now):\n  {error.changed or error}")
         return None
 
     def _changed_course(

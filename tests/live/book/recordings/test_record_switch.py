@@ -218,7 +218,7 @@ def test_a_folder_of_notebooks_runs_without_keys_and_one_whose_prompt_has_change
     ).stdout
     assert "1 failed, 3 passed" in said, said
     assert "FAILED changed.ipynb" in said
-    assert '+  "content": "who paid?"' in said
+    assert "messages[0].content: 'who ordered?' → 'who paid?'" in said
     assert not (tmp_path / ".agentbook").exists()
 
 
@@ -258,7 +258,7 @@ async def test_a_recording_answers_for_the_model_and_named_tools_of_pydantic_ai(
     assert await answers("again") == live
     assert (len(provider.asked), len(ran)) == (4, 4)
     assert "(recorded)" in str(book.get("again").costs())
-    with pytest.raises(NotRecorded, match=r"\+ Be kind"):
+    with pytest.raises(NotRecorded, match="system: '' → 'Be kind"):
         await answers("changed", instructions="Be kind.")
 
 

@@ -245,6 +245,34 @@ def test_a_failure_is_recorded_until_a_retry_succeeds(book, provider, file, clie
     assert (run("again"), provider.asked) == ("Hi.", [])
 
 
+def test_a_stream_that_the_code_leaves_is_replayed_up_to_there(book, provider, file, client):
+    def first_word(run_id):
+        request = {"model": "local", "messages": [{"role": "user", "content": "Count."}], "stream": True}
+        with journaled(run_id), client.chat.completions.create(**request) as chunks:
+            return next(filter(None, (chunk.choices[0].delta.content for chunk in chunks)))
+
+    provider.say(Answer("One two three."))
+    live = first_word("live")
+    replay(file, provider)
+    assert (first_word("again"), provider.asked) == (live, [])
+
+
+def test_a_follow_up_is_recorded_with_the_history_that_was_added_to_it(book, provider, file):
+    def talk(first):
+        run = book.start(agent, first, conversation=True)
+        run.wait()
+        run.follow_up("Say it again.")
+        return run.wait()
+
+    agent = FunctionAgent(greet)
+    for name in ("Ada", "Ben"):
+        provider.say(Answer("Hi."), Answer(f"Hi, {name}."))
+        assert talk(f"I am {name}.") == f"Hi, {name}."
+    assert file.read_text("utf-8").count('"appended"') == 2
+    replay(file, provider)
+    assert [talk("I am Ben."), talk("I am Ada."), provider.asked] == ["Hi, Ben.", "Hi, Ada.", []]
+
+
 def test_embeddings_uploads_polls_and_descriptions_are_replayed_as_received(book, provider, file, client):
     def run(run_id, *, waits=True):
         with journaled(run_id):

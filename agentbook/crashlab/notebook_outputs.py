@@ -1,0 +1,41 @@
+"""Which outputs of a notebook `pytest --agentbook` lets nbval compare. Pure.
+
+What agentbook itself shows has durations, process ids, and whether a call was sent or replayed. A notebook that was
+saved after a live run would therefore never equal its replay.
+"""
+
+from __future__ import annotations
+
+import copy
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+_WIDGET = "application/vnd.jupyter.widget-view+json"
+_VIEW = re.compile(r'(\s*<style>.*?</style>)?\s*<\w+ class="agentbook[- "]', re.DOTALL)
+_MODE = re.compile(r"models: (live|recorded)\b")
+_STATUS_LINES = re.compile(
+    r"([\d,]+ blocks · )?[\d,]+ requests? replayed · .*\n"  # the summary of a cell's blocks
+    r"|Process \d+ (is executing run|was killed|was stopped|woke up).*\n(  .*%resume.*\n)?"  # the reports of %crash
+)
+_STATUS_MAGIC = re.compile(r"^\s*%(agentbook|crash)\b", re.MULTILINE)
+
+
+def comparable(source: str, outputs: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the outputs of a cell without agentbook's cards, views and status lines."""
+    if _STATUS_MAGIC.search(source):
+        return []
+    kept: list[dict[str, Any]] = []
+    for output in outputs:
+        if output["output_type"] == "stream":
+            stream = copy.copy(output)
+            stream["text"] = _STATUS_LINES.sub("", output["text"])
+            if stream["text"]:
+                kept.append(stream)
+        elif not _is_view(output.get("data", {})):
+            kept.append(output)
+    return kept
+
+
+def _is_view(data: Mapping[str, str]) -> bool:
+    return _WIDGET in data or bool(_VIEW.match(data.get("text/html", "")) or _MODE.match(data.get("text/plain", "")))

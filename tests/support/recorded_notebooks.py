@@ -1,0 +1,113 @@
+"""Record a notebook in a real kernel, and run a copy of it as the guide's CI job does."""
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import nbformat
+from jupyter_client.manager import start_new_kernel
+from providers.script import Answer, Call
+from providers.server import KEY, ModelServer
+
+from agentbook.base.settings import Settings
+from agentbook.jetstream.server import embedded
+from support.deadlines import DEADLINE
+
+GUIDE = Path(__file__).parents[2] / "docs/how-to/notebooks-in-ci.md"
+
+FIRST_CELL = "%load_ext agentbook\n%agentbook record billing.jsonl --tools refund"
+
+TOOLS = '''
+from agentbook import Durable, FunctionAgent, journaled, journaled_tools
+
+
+def note(what):
+    with open("ledger.txt", "a") as ledger:
+        ledger.write(what)
+
+
+def lookup(order: int) -> str:
+    """Look up an order."""
+    note("lookup ")
+    return "delivered"
+
+
+def refund(order: int) -> dict:
+    """Refund an order."""
+    note("refund ")
+    return {"refunded": order}
+'''
+
+
+def _environment():
+    """Return the environment of a machine without keys."""
+    is_omitted = re.compile(r"^(AGENTBOOK|PYTEST)_|_API_KEY$|_BASE_URL$").search
+    return {name: value for name, value in os.environ.items() if not is_omitted(name)}
+
+
+def _execute(notebook, **options):
+    """Execute all cells, and store their outputs as a front end does. The libraries' environment has no nbclient."""
+    displays = {}
+
+    def receive(message):
+        content = message["content"]
+        display_id = content.get("transient", {}).get("display_id")
+        if message["msg_type"] == "update_display_data":
+            displays[display_id].data = content["data"]
+        elif message["msg_type"] in ("stream", "display_data", "execute_result", "error"):
+            displays[display_id] = nbformat.v4.output_from_msg(message)
+            cell.outputs.append(displays[display_id])
+
+    manager, client = start_new_kernel(startup_timeout=3 * DEADLINE, **options)
+    try:
+        for count, cell in enumerate(notebook.cells, 1):
+            cell.execution_count = count
+            reply = client.execute_interactive(cell.source, allow_stdin=False, output_hook=receive)
+            assert reply["content"]["status"] == "ok", "\n".join(reply["content"]["traceback"])
+    finally:
+        client.stop_channels()
+        manager.shutdown_kernel(now=True)
+
+
+def record(folder, cells):
+    """Run a notebook against the stand-in provider, and save it with its outputs. Then switch the provider off."""
+    folder.mkdir()
+    notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(cell.strip()) for cell in cells])
+    provider = ModelServer()
+    calls = [Answer("", (Call(name, {"order": 42}),)) for name in ("lookup", "refund")]
+    provider.say(*calls, Answer("Order 42 is refunded."))
+    environment = _environment() | provider.environment | {"AGENTBOOK_SERVER_GRACE": "2"}
+    try:
+        _execute(notebook, cwd=str(folder), env=environment)
+    finally:
+        provider.close()
+        embedded.down(Settings(dir=folder / ".agentbook"), force=True)
+    assert provider.asked
+    assert KEY not in (folder / "billing.jsonl").read_text("utf-8")
+    nbformat.write(notebook, folder / "billing.ipynb")
+    return notebook
+
+
+def run_in_ci(source, checkout):
+    """Copy the notebook and its recording to an empty folder, and return the finished command of the guide's job."""
+    (checkout / "notebooks").mkdir(parents=True)
+    for name in ("billing.ipynb", "billing.jsonl"):
+        shutil.copy(source / name, checkout / "notebooks")
+    [command] = re.findall(r"- run: (pytest .*)", GUIDE.read_text("utf-8"))
+    arguments = [sys.executable, "-m", *shlex.split(command), "--color=no"]
+    return subprocess.run(arguments, cwd=checkout, env=_environment(), capture_output=True, text=True)
+
+
+def assert_passes_without_a_key(tmp_path, cells):
+    """Check that CI compares the answer, runs `lookup` as often as the recording did, and never runs `refund`."""
+    notebook = record(tmp_path / "laptop", cells)
+    assert "Order 42 is refunded." in str(notebook.cells[-1].outputs)
+    done = run_in_ci(tmp_path / "laptop", tmp_path / "ci")
+    assert f"{len(cells)} passed" in done.stdout, done.stdout + done.stderr
+    paid = (tmp_path / "laptop/ledger.txt").read_text("utf-8")
+    assert "refund" in paid
+    assert (tmp_path / "ci/notebooks/ledger.txt").read_text("utf-8") == paid.replace("refund ", "")
