@@ -123,7 +123,7 @@ libraries: $(LIBRARIES)/.installed ## Test `journaled` and its pages with LangCh
 	AGENTBOOK_EXHAUSTIVE=1 $(WITH_LIBRARIES) -m pytest --timeout 300 -k 'librar or openai or anthropic or lang or sdk or adk or 07_' $(ARGS) \
 	  tests/live/adapters/test_any_library.py tests/live/adapters/with_libraries.py tests/live/adapters/test_conformance.py \
 	  tests/live/adapters/adk_and_deepagents.py tests/live/adapters/test_steered_loops.py \
-	  tests/live/project/test_documented_code.py notebooks/test_examples.py
+	  tests/live/project/test_documented_code.py tests/notebook/recorded_with_libraries.py notebooks/test_examples.py
 
 library-kills: $(LIBRARIES)/.installed ## Kill the loops of these libraries 200 times at random.
 	cd tests && $(WITH_LIBRARIES) -m crash.library_kills $(ARGS)

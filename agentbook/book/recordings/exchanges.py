@@ -21,6 +21,7 @@ from pydantic_core import from_json, to_json
 
 from agentbook.base import codec, system
 from agentbook.base.errors import FormatVersion, JournalError
+from agentbook.base.ids import root_of
 from agentbook.book import LoadedRun, Run
 from agentbook.book.run import as_loaded
 from agentbook.durable.journal.records import Interruption
@@ -194,7 +195,8 @@ def _is_failure(exchange: AnyExchange) -> bool:
 
 def _line(exchanges: list[AnyExchange], at: int) -> bytes:
     exchange = exchanges[at]
-    earlier = ((n, exchanges[n]) for n in reversed(range(at)) if exchanges[n].run == exchange.run)
+    root = root_of(exchange.run)
+    earlier = ((n, exchanges[n]) for n in reversed(range(at)) if root_of(exchanges[n].run) == root)
     if isinstance(exchange, Exchange):
         return to_json(_model_line(exchange, earlier)) + b"\n"
     return to_json(_block_line(exchange, earlier)) + b"\n"

@@ -21,12 +21,13 @@ from agentbook.base.ids import BOOK_PREFIX, root_of
 from agentbook.book import LoadedRun, Run
 from agentbook.book.reading.export import load
 from agentbook.book.recordings.exchanges import AnyExchange, Exchange, is_recording_file, read, recorded_in
-from agentbook.models import Message, ModelReply, ModelRequest, ToolMessage
+from agentbook.models import AssistantMessage, Message, ModelReply, ModelRequest, ToolMessage
 from agentbook.models.model import RECORDED, as_recorded, requesting_run
 from agentbook.models.plain_values import as_read
 from agentbook.models.scripted import words
 
 Payload = TypeVar("Payload", ModelRequest, ModelReply)
+Reply = TypeVar("Reply", ModelReply, AssistantMessage)
 Found = TypeVar("Found", bound=AnyExchange)
 
 _HOW_TO_RECORD = "To record again, run it once with the live model and export that run with `run.export(path)`."
@@ -122,7 +123,7 @@ class Replies:
     def reply_to(self, request: ModelRequest, run: str) -> ModelReply:
         request = as_recorded(request)
         exchange = self._find(request, run)
-        return _renamed(exchange.reply, exchange.run, run, _book_in(request, run))
+        return renamed(exchange.reply, exchange.run, run, _book_in(request, run))
 
     def result(self, request: ModelRequest | None, call: int | str | None, tool: str) -> ToolMessage:
         """Return the recorded result of the tool call that a `ToolOrigin` describes, or raise `NotRecorded`."""
@@ -143,7 +144,7 @@ class Replies:
         start = len(exchange.after)
         for later, stored in zip(self._exchanges, self.stored, strict=True):
             if later.run == exchange.run and _prefix_length(exchange, later.request):
-                messages = _renamed(stored.request, stored.run, run, _book_in(request, run)).messages
+                messages = renamed(stored.request, stored.run, run, _book_in(request, run)).messages
                 return messages[start : start + len(calls)]
         names = ", ".join(call.name for call in calls)
         raise NotRecorded(f"{self._source} ends before the model received the result of {names}. {self._advice}")
@@ -174,8 +175,8 @@ class Replies:
         return [
             replace(
                 exchange,
-                request=_renamed(exchange.request, exchange.run, run, book),
-                reply=_renamed(exchange.reply, exchange.run, run, book),
+                request=renamed(exchange.request, exchange.run, run, book),
+                reply=renamed(exchange.reply, exchange.run, run, book),
             )
             for exchange in self._exchanges
         ]
@@ -225,8 +226,23 @@ def _child_path(run: str) -> str:
 
 def _match_key(request: ModelRequest, run: str) -> str:
     """Serialize a request for comparison, masking the book and run ids in idempotency keys."""
-    text = codec.canonical(codec.encode(request.model_dump(), "request")).decode("utf-8", "surrogatepass")
+    text = codec.canonical(codec.encode(without_times(request).model_dump(), "request")).decode(
+        "utf-8", "surrogatepass"
+    )
     return masked_keys(text, run)
+
+
+def without_time(reply: Reply) -> Reply:
+    """Return a reply without the time at which it arrived."""
+    if reply.provider is None:
+        return reply
+    response = {name: value for name, value in reply.provider.response.items() if name != "timestamp"}
+    return reply.model_copy(update={"provider": reply.provider.model_copy(update={"response": response})})
+
+
+def without_times(request: ModelRequest) -> ModelRequest:
+    messages = [without_time(message) if message.role == "assistant" else message for message in request.messages]
+    return request.model_copy(update={"messages": messages})
 
 
 def masked_keys(text: str, run: str) -> str:
@@ -248,14 +264,14 @@ def book_in(text: str, run: str) -> str:
     return max(_keys_of(run).findall(text), default="")
 
 
-def _renamed(payload: Payload, old: str, new: str, book: str) -> Payload:
+def renamed(payload: Payload, old: str, new: str, book: str) -> Payload:
     if not old or not new:
         return payload
     text = to_json(payload).decode()
-    renamed = renamed_keys(text, old, new, book)
-    if renamed == text:
+    changed = renamed_keys(text, old, new, book)
+    if changed == text:
         return payload
-    return type(payload).model_validate(from_json(renamed))
+    return type(payload).model_validate(from_json(changed))
 
 
 def _book_in(request: ModelRequest, run: str) -> str:
@@ -284,7 +300,7 @@ def _prefix_length(exchange: Exchange, request: ModelRequest) -> int:
 
 def _fields(request: ModelRequest) -> JsonValue:
     """Return a request as an error compares it: the tools by name, so that a new one does not shift the others."""
-    fields = cast("dict[str, Any]", codec.encode(request.model_dump(), "request"))
+    fields = cast("dict[str, Any]", codec.encode(without_times(request).model_dump(), "request"))
     messages = fields.pop("messages")
     by_name = {tool["name"]: tool for tool in fields["tools"]}
     return {**fields, "tools": by_name, "messages": messages, "order of tools": list(by_name)}

@@ -26,6 +26,7 @@ from agentbook.book.recordings.block_outcomes import BlockOutcomes
 from agentbook.book.recordings.exchanges import AnyExchange, BlockExchange, Exchange, Json, RecordingFile, read
 from agentbook.book.recordings.recorded_model import RecordedModel, Replies
 from agentbook.book.recordings.replayer import differences
+from agentbook.book.recordings.stable_ids import StableIds
 from agentbook.book.runtime.loop_thread import call_on_user_loop
 from agentbook.durable.calls.gate import Halt, NewCall, NewStep, NewToolCall, Use
 from agentbook.durable.journal.redaction import Redactor
@@ -231,17 +232,18 @@ class _FromRecording:
 
 def _live(file: Path, tools: frozenset[str]) -> Answering:
     recording = RecordingFile(file)
+    ids = StableIds()
     seen: set[str] = set()
 
     def on_reply(run: str, model: Model, request: ModelRequest, reply: ModelReply) -> None:
         seen.add(root_of(run))
         # Tool results are stored in the following request, so record it whatever the model is.
         if not isinstance(model, ScriptedModel | RecordedModel) or any(spec.name in tools for spec in request.tools):
-            recording.add(Exchange(run, model.name, request, reply))
+            recording.add(ids.exchange(Exchange(run, model.name, request, reply)))
 
     def on_outcome(call: BlockCall, outcome: Json) -> None:
         seen.add(root_of(call.run))
-        recording.add(BlockExchange(call, outcome))
+        recording.add(ids.block_exchange(call, outcome))
 
     def on_attach(run: LoadedRun, code: Runnable, redactor: Redactor) -> None:
         # A replay reports each reply again. That of a handler could repeat an effect that bypasses the journal.

@@ -30,9 +30,11 @@ from agentbook import (
     Durable,
     FunctionAgent,
     RunHalted,
+    ToolCall,
     crashlab,
     journaled,
     journaled_tools,
+    tool,
 )
 from agentbook.base.errors import NotRecorded
 
@@ -350,6 +352,27 @@ def test_a_run_that_has_finished_is_recorded_when_it_is_started_again(book, prov
     assert "hunter2" not in (tmp_path / "answers.jsonl").read_text("utf-8")
     replay(tmp_path / "answers.jsonl", provider)
     assert (book.start(agent, "Hello, hunter2-hunter2.").wait(), provider.asked) == ("Hi.", [])
+
+
+@pytest.mark.parametrize("kind", ["function", "own"])
+def test_recording_again_changes_only_the_replies_that_differ(book, provider, tmp_path, kind):
+    def run_all(answer):
+        provider.say(REFUND, Answer(answer))
+        agentbook.record(file)
+        book.start(agent, "Refund 42.").wait()
+        return file.read_text("utf-8")
+
+    @tool(replay="unsafe")
+    def refund(order: int, *, call: ToolCall) -> str:
+        return call.key
+
+    file = tmp_path / "answers.jsonl"
+    agent = FunctionAgent(clerk) if kind == "function" else Agent("clerk", model="openai:gpt-6.1-terra", tools=[refund])
+    first = run_all("Refunded.")
+    assert run_all("Paid.") == first.replace("Refunded.", "Paid.")
+    assert book.core.id not in first
+    replay(file, provider)
+    assert book.start(agent, "Refund 42.").wait() == "Paid."
 
 
 @pytest.mark.anyio

@@ -91,25 +91,23 @@ def test_an_exported_run_holds_its_sub_agents(recording):
 
 
 @pytest.mark.rule("a-recording-answers-only-its-request")
-def test_a_changed_request_is_rejected_with_a_diff(book, recording):
+def test_a_changed_request_is_rejected_with_its_first_changed_field(book, recording):
     @tool(replay="safe", name="search")
     async def renamed(query: str) -> list[str]:
         """Parcels that match."""
         return []
 
+    with pytest.raises(RunHalted, match=r"tools\.search\.description: 'Orders that match\.' → 'Parcels that match\.'"):
+        replayed(book, recording, tools=(renamed, refund)).wait()
     with pytest.raises(RunHalted) as halted:
-        replayed(book, recording, instructions="Be brief.\nBe kind.", tools=(renamed, refund)).wait()
+        replayed(book, recording, run_id="kind", instructions="Be brief.\nBe kind.").wait()
     told = str(halted.value)
-    assert "the instructions:\n    + Be kind." in told
-    assert "tool search:" in told
-    assert "Parcels that match." in told
-    assert "tool refund" not in told
-    assert "message" not in told
+    assert r"system: 'Be brief.' → 'Be brief.\nBe kind.'" in told
     assert "To record again" in told
 
 
 @pytest.mark.rule("a-recording-answers-only-its-request")
-def test_a_changed_tool_result_is_shown_in_the_diff(book, recording):
+def test_a_changed_tool_result_is_named(book, recording):
     @tool(replay="safe", name="search")
     async def other(query: str) -> list[str]:
         """Orders that match."""
@@ -117,10 +115,7 @@ def test_a_changed_tool_result_is_shown_in_the_diff(book, recording):
 
     with pytest.raises(RunHalted) as halted:
         replayed(book, recording, tools=(other, refund)).wait()
-    told = str(halted.value)
-    assert "(the result of search):" in told
-    assert '-   "ada-2"' in told
-    assert '+   "another"' in told
+    assert "messages[2].output[1]: 'ada-2' → 'another'" in str(halted.value)
 
 
 async def test_the_same_request_gets_the_same_reply_in_any_order(recording, asked):
@@ -181,7 +176,7 @@ def test_a_result_that_names_a_key_of_the_run_is_no_change(book, recording):
     with pytest.raises(RunHalted) as halted:
         replayed(book, recording, tools=(search, other)).wait()
     told = str(halted.value)
-    assert '"refunded": "nothing"' in told
+    assert "→ 'nothing'" in told
     assert "key" not in told
 
 
@@ -209,7 +204,7 @@ async def test_a_golden_run_names_each_turn_with_a_changed_request(recording):
         assert_replays(recording, desk(Untouched(), Untouched(), instructions="Be long."))
     told = str(drifted.value)
     assert "run first, turn 1 (and in 3 more turns): the model's request has changed" in told
-    assert "  - Be brief.\n  + Be long." in told
+    assert "system: 'Be brief.' → 'Be long.'" in told
     assert "~agent" not in told, "the sub-agents are as they were"
     assert_replays(recording, desk(Untouched(), Untouched(), instructions="Be long."), strict=False)
 
