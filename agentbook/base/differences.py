@@ -58,7 +58,7 @@ def differences(recorded: object, new: object, path: Path = ()) -> Iterator[Diff
         for index, pair in enumerate(pairs):
             yield from differences(*pair, (*path, index))
     else:
-        difference = Difference(path, cast("object", recorded), cast("object", new))
+        difference = Difference(path, cast("object", recorded), new)
         if difference.recorded != difference.new:
             yield difference
 

@@ -356,12 +356,14 @@ def test_a_cell_pays_only_for_what_has_changed_and_repeats_no_effect(library, tm
         notebook.restart()
         notebook.may_answer.set()
         assert notebook.run() == ("mail/sent/kind/gpt-4o", 2)
+        assert "first difference" not in notebook.cell.text
         assert identifying(notebook.server.asked[0].body) == interrupted
 
         assert notebook.run() == ("mail/sent/kind/gpt-4o", 0)
         assert "AgentbookWarning" not in notebook.cell.text
         assert notebook.run(stage="poem") == ("poem/sent/kind/gpt-4o", 1)
         assert notebook.run(tone="brief") == ("poem/sent/brief/gpt-4o", 4)
+        assert re.search(r"first difference in \w+\[\d\]\.\S+: .*tone-kind.* → .*tone-brief", notebook.cell.text)
         assert notebook.run(model="gpt-4o-mini") == ("poem/sent/brief/gpt-4o-mini", 4)
         assert notebook.run(stream=True) == ("poem/sent/brief/gpt-4o-mini", 4)
         assert notebook.run() == ("poem/sent/brief/gpt-4o-mini", 0)
