@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from agentbook.durable.runs.retries import RetryPolicy
     from agentbook.durable.runs.timers import MemoryWaker, Waker
     from agentbook.history.calls import Call
-    from agentbook.models import Image, ModelReply, ModelRequest, ProviderModel, ScriptedModel
+    from agentbook.models import File, Image, ModelReply, ModelRequest, ProviderModel, ScriptedModel
 
     __version__: str
 
@@ -67,6 +67,7 @@ __all__ = [
     "Budget",
     "Call",
     "Clock",
+    "File",
     "FunctionAgent",
     "Image",
     "Journal",
@@ -125,7 +126,7 @@ _NAMES = {
     "agentbook.history.calls": ["Call"],
     "agentbook.agents.mcp": ["mcp_tools"],
     "agentbook.agents.python_tool.tool": ["python_tool"],
-    "agentbook.models": ["Image", "ModelReply", "ModelRequest", "ProviderModel", "ScriptedModel"],
+    "agentbook.models": ["File", "Image", "ModelReply", "ModelRequest", "ProviderModel", "ScriptedModel"],
     "agentbook.notebook": ["load_ipython_extension", "unload_ipython_extension"],
     "agentbook.base.notices": ["AgentbookWarning"],
     "agentbook.adapters.pydantic_ai.agent": ["PydanticAgent"],

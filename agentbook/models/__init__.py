@@ -5,6 +5,7 @@ This package is internal. Import public names from `agentbook`.
 
 from __future__ import annotations
 
+from agentbook.models.files import File
 from agentbook.models.messages import (
     AssistantMessage,
     Image,
@@ -23,6 +24,7 @@ from agentbook.models.scripted import ScriptedModel
 
 __all__ = [
     "AssistantMessage",
+    "File",
     "Image",
     "Message",
     "Model",

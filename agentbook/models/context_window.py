@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 
-from agentbook.models.messages import AssistantMessage, Image, Message, ToolMessage, UserMessage
-from agentbook.models.plain_values import as_text, without_images
+from agentbook.models.files import Attachment, File
+from agentbook.models.messages import AssistantMessage, Message, ToolMessage, UserMessage
+from agentbook.models.plain_values import as_text, without_attachments
 
 HistoryHook = Callable[[list[Message]], Sequence[Message | str] | Awaitable[Sequence[Message | str]]]
 """Receives the conversation before each model request, and returns the messages to keep. A string is a note."""
@@ -24,19 +26,22 @@ TRUNCATED = (
 REMOVED = "[Earlier messages were removed to fit the context window.]"
 
 _CHARACTERS_PER_TOKEN = 3  # cautious: English prose has about 4, and JSON about 3
-_IMAGE_CHARACTERS = 1_600 * _CHARACTERS_PER_TOKEN
+_IMAGE_TOKENS = 1_600
+_PAGE_TOKENS = 2_500  # a provider reads a page both as text and as a picture
+_BYTES_PER_TOKEN = 200  # compressed speech has about 500
+_PDF_PAGE = re.compile(rb"/Type\s*/Page\b")
 _MESSAGE_CHARACTERS = 24  # the role and delimiters that a chat template adds
 
 
 def truncated(value: object, limit: int) -> object:
-    """Return a `readable` value itself, or its first and last characters if it exceeds `limit`. Images are kept."""
-    images: list[Image] = []
-    text = as_text(without_images(value, images))
+    """Return a `readable` value itself, or its first and last characters if it exceeds `limit`. Files are kept."""
+    attachments: list[Attachment] = []
+    text = as_text(without_attachments(value, attachments))
     if len(text) <= limit:
         return value
     tail = limit // 4
     short = TRUNCATED.format(start=text[: limit - tail], omitted=len(text) - limit, end=text[len(text) - tail :])
-    return [short, *images] if images else short
+    return [short, *attachments] if attachments else short
 
 
 def paired(messages: Sequence[Message]) -> list[Message]:
@@ -111,7 +116,7 @@ def _with_results_within(messages: list[Message], limit: int) -> list[Message]:
 
 
 def _size(message: Message) -> int:
-    images: list[Image] = []
+    attachments: list[Attachment] = []
     match message:
         case UserMessage():
             parts = [message.content]
@@ -119,5 +124,13 @@ def _size(message: Message) -> int:
             parts = [message.text, *([call.name, call.input] for call in message.tool_calls)]
         case ToolMessage():
             parts = [message.output, message.error, message.interrupted]
-    characters = sum(len(as_text(without_images(part, images))) for part in parts if part is not None)
-    return characters + _MESSAGE_CHARACTERS + len(images) * _IMAGE_CHARACTERS
+    characters = sum(len(as_text(without_attachments(part, attachments))) for part in parts if part is not None)
+    return characters + _MESSAGE_CHARACTERS + sum(map(_tokens_of, attachments)) * _CHARACTERS_PER_TOKEN
+
+
+def _tokens_of(attachment: Attachment) -> int:
+    data = attachment.data if isinstance(attachment, File) else None
+    if data is None:
+        return _IMAGE_TOKENS
+    pages = len(_PDF_PAGE.findall(data))  # none are found if a PDF compresses its objects
+    return pages * _PAGE_TOKENS or max(_IMAGE_TOKENS, len(data) // _BYTES_PER_TOKEN)

@@ -212,7 +212,7 @@ class UserMessage(_Message):
     """A message from the user, or from the application on the user's behalf.
 
     Attributes:
-        content: A string or any other value. Models receive it as plain JSON, with `Image` objects preserved.
+        content: A string or any other value. Models receive it as plain JSON, except images and files.
         source: The origin: the run's input, a steer, a follow-up, a note from the agent loop, or the note that ends
             a stopped answer.
     """
@@ -234,7 +234,7 @@ class ToolMessage(_Message):
     Attributes:
         call_id: The `id` of the `ToolRequest`.
         name: The tool's name.
-        output: The return value. Models receive it as plain JSON, with `Image` objects preserved.
+        output: The return value. Models receive it as plain JSON, except images and files.
         error: The type and message of the exception that the tool raised.
         interrupted: Set if the outcome is unknown. It includes any partial output.
     """
@@ -391,7 +391,7 @@ class ModelRequest(_Message):
     """One request to a model. A custom model receives this object (docs/how-to/models.md).
 
     Values in the messages are plain JSON: a date is ``2030-05-01``, a dataclass is a dict, and a table is a list of
-    rows. `Image` objects are preserved. Later requests share these values, so do not change them.
+    rows. `Image` and `File` objects are preserved. Later requests share these values, so do not change them.
 
     Attributes:
         system: The agent's instructions.

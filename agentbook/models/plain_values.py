@@ -1,4 +1,4 @@
-"""Converts values to the plain JSON and images that models receive.
+"""Converts values to the plain JSON, images and files that models receive.
 
 The journal stores a conversation in serialized form, and every request is rebuilt from it. The conversion must never
 fail for a serializable value, because that would make the conversation permanently unusable.
@@ -12,7 +12,7 @@ import dataclasses
 import math
 import sys
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
 from types import SimpleNamespace
 from typing import Any, cast
@@ -20,10 +20,12 @@ from typing import Any, cast
 from pydantic import JsonValue
 from pydantic_core import to_json, to_jsonable_python
 
-from agentbook.base import codec
+from agentbook.base import codec, media_types
 from agentbook.base.codec import arrow_and_images
 from agentbook.base.errors import JournalError, UsageError
+from agentbook.base.optional_libraries import loaded_class
 from agentbook.durable.journal.model_requests import HasParts, RequestPart, credentials_of, without_credentials
+from agentbook.models.files import Attachment, File, type_of_url
 from agentbook.models.messages import (
     IMAGE_KINDS,
     Image,
@@ -41,6 +43,9 @@ MAX_CELLS = 10_000
 """The limit for a table or array, to protect the context window. The model is told if rows are omitted."""
 
 _OMITTED = "({:,} bytes of binary data omitted)"
+_IMAGE_TYPES = ("image/png", "image/jpeg", "image/gif", "image/webp")
+_URL_TYPES = {"document-url": "application/pdf", "audio-url": "audio/mpeg", "video-url": "video/mp4"}
+"""The kinds of Pydantic AI's file URLs, each with the media type of a URL that reveals none."""
 _MAX_HEX_BYTES = 64  # binary data up to this many bytes, such as a digest or an id, is shown in hexadecimal
 
 
@@ -136,7 +141,7 @@ def as_json(value: object) -> JsonValue:
 
 
 def readable(value: Any) -> object:
-    """Convert a value to plain JSON, preserving `Image` objects. The conversion is idempotent.
+    """Convert a value to plain JSON, preserving `Image` and `File` objects. The conversion is idempotent.
 
     Example:
         >>> from datetime import date
@@ -163,6 +168,10 @@ def readable(value: Any) -> object:
             return _of_bytes(bytes(value))
         case Image():
             return _image(value.url)
+        case File():
+            return _of_file(value)
+        case _ if library == "pydantic_ai" and getattr(value, "kind", None) in _URL_TYPES:
+            return _of_url(vars(value))
         case Mapping():
             return _of_fields(value)
         case SimpleNamespace():
@@ -199,8 +208,11 @@ def _of_fields(fields: Mapping[Any, Any]) -> object:
             if isinstance(more, str):
                 return readable([value, more])
             return readable([value, *more])
-        case {"kind": str("binary"), "data": bytes(data)} if image_type(data):
-            return _of_bytes(data)
+        case {"kind": str("binary"), "data": bytes(data), "media_type": str(media_type)}:
+            return _of_data(data, media_type, fields.get("_identifier") or "")
+        # Untrusted JSON can look like these, and must not name a bucket that the provider reads with our account.
+        case {"kind": str(kind), "url": str(url)} if kind in _URL_TYPES and url.startswith(("https://", "http://")):
+            return _of_url(fields)
         case {"kind": str("image-url"), "url": str(url)} if url.startswith(("https://", "http://")):
             return Image(url=url)
         case {"url": str(url)} if len(fields) == 1 and url.startswith("data:image/"):
@@ -226,21 +238,78 @@ def as_text(value: object) -> str:
 
 def as_prompt(value: object) -> str:
     """Return any value as text for a model, with a placeholder for each picture."""
-    return as_text(without_images(readable(value), []))
+    return as_text(without_attachments(readable(value), []))
 
 
-def without_images(value: object, images: list[Image]) -> object:
-    """Replace the images in a `readable` value with placeholders, and append them to `images`."""
+def replace_attachments(value: object, replace: Callable[[Attachment], object]) -> object:
+    """Return a `readable` value with what `replace` returns for each image and file."""
     match value:
-        case Image():
-            images.append(value)
-            return f"(image {len(images)})"
+        case Image() | File():
+            return replace(value)
         case list():
-            return [without_images(item, images) for item in cast("list[object]", value)]
+            return [replace_attachments(item, replace) for item in value]
         case dict():
-            return {name: without_images(item, images) for name, item in cast("dict[str, object]", value).items()}
+            return {name: replace_attachments(item, replace) for name, item in value.items()}
         case _:
             return value
+
+
+def without_attachments(value: object, attachments: list[Attachment]) -> object:
+    """Replace the images and files in a `readable` value with placeholders, and append them to `attachments`."""
+
+    def set_aside(attachment: Attachment) -> str:
+        attachments.append(attachment)
+        return placeholder(attachment, len(attachments))
+
+    return replace_attachments(value, set_aside)
+
+
+def placeholder(attachment: Attachment, number: int) -> str:
+    return f"(image {number})" if isinstance(attachment, Image) else f"(file {number}: {attachment})"
+
+
+def files_in(value: object) -> list[File]:
+    """Return the files in a `readable` value."""
+    attachments: list[Attachment] = []
+    replace_attachments(value, attachments.append)
+    return [attachment for attachment in attachments if isinstance(attachment, File)]
+
+
+def _of_url(fields: Mapping[str, Any]) -> object:
+    """Convert the fields of one of Pydantic AI's file URLs."""
+    url = fields["url"]
+    try:
+        media_type = fields.get("_media_type") or fields.get("media_type") or type_of_url(url)
+        name = fields.get("_identifier") or ""
+        return _of_file(File(url=url, media_type=media_type or _URL_TYPES[fields["kind"]], name=name))
+    except ValueError:
+        return f"(file omitted: invalid URL {url:.100})"
+
+
+def _of_file(file: File) -> Attachment | str:
+    try:
+        data = file.data
+    except ValueError:
+        return "(file omitted: its data is damaged)"
+    if data is not None:
+        return _of_data(data, file.media_type, file.name)
+    if file.media_type.startswith("image/") and file.url.startswith("http"):
+        return Image(url=file.url)
+    return file
+
+
+def _of_data(data: bytes, declared: str, name: str) -> Attachment | str:
+    """Convert a file's content. Every model reads text, so a text file is not left to the provider."""
+    media_type = media_types.registered(declared)
+    if image_type(data):
+        return _of_bytes(data)
+    if media_type in _IMAGE_TYPES:
+        return _image(data_url(media_type, data))
+    if not media_type.startswith(("audio/", "video/")):  # a container's signature does not tell these two apart
+        media_type = media_types.type_of_data(data) or media_type
+    file = File(url=data_url(media_type, data), name=well_formed(name))
+    text = _text_in(data) if media_types.is_text(media_type) or media_type == media_types.UNKNOWN_TYPE else None
+    return file if text is None else f"File ({file}):\n{text}"
 
 
 def _image(url: str) -> Image | str:
@@ -251,26 +320,45 @@ def _image(url: str) -> Image | str:
 
 
 def check_prompt(prompt: object) -> None:
-    """Raise `UsageError` if a part of a prompt is a file's bytes, which a model would not receive."""
+    """Raise `UsageError` if a part of a prompt is a file that no model would receive."""
     parts = prompt if isinstance(prompt, list | tuple) else [prompt]
     for part in parts:
         if isinstance(part, bytes | bytearray) and _of_bytes(bytes(part)) == _OMITTED.format(len(part)):
             raise UsageError(
-                f"Cannot send {len(part):,} bytes starting with {bytes(part[:12])!r} to a model. Pass text, or an "
-                f"image in {IMAGE_KINDS}. For a file that a tool should read, pass its path."
+                f"Cannot send {len(part):,} bytes starting with {bytes(part[:12])!r} to a model. Pass text, an image "
+                f"in {IMAGE_KINDS}, or File.read(path). For a file that a tool should read, pass its path."
             )
+        if isinstance(part, loaded_class("pydantic_ai.messages", "UploadedFile")):
+            raise UsageError("An Agent cannot send an UploadedFile. Pass File.read(path), or use a Pydantic AI agent.")
 
 
-def _of_bytes(data: bytes) -> str | Image:
+def refusal_of(model: str, file: File) -> str:
+    return (
+        f"{model} cannot read this type of file ({file}). Use a model that can, or convert the file to a PDF or to "
+        "text. For a file that a tool should read, pass its path."
+    )
+
+
+def _of_bytes(data: bytes) -> Attachment | str:
     kind = image_type(data)
     if kind:
         return Image(url=data_url(kind, data))
-    text = data.decode(errors="replace")
-    if "\0" not in text and text.count("\ufffd") * 10 <= len(text):
-        return text  # tolerate a legacy encoding or a truncated character
+    kind = media_types.type_of_data(data)
+    if kind:
+        return File(url=data_url(kind, data))
+    text = _text_in(data)
+    if text is not None:
+        return text
     if len(data) <= _MAX_HEX_BYTES:
         return f"({len(data)} bytes, in hex: {data.hex()})"
     return _OMITTED.format(len(data))
+
+
+def _text_in(data: bytes) -> str | None:
+    """Decode data that is text. A legacy encoding or a truncated character is tolerated."""
+    text = data.decode(errors="replace")
+    is_text = "\0" not in text and text.count("\ufffd") * 10 <= len(text)
+    return text if is_text else None
 
 
 def _of_format(value: Any, library: str) -> object:

@@ -7,10 +7,12 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, cast
 
-from agentbook.base.errors import ConfigError, MissingExtra
+from agentbook.base.errors import ConfigError, MissingExtra, UsageError
 from agentbook.durable.runs.retries import RetryPolicy
 from agentbook.models.api_keys import keys
+from agentbook.models.files import File
 from agentbook.models.messages import ModelReply, ModelRequest
+from agentbook.models.plain_values import refusal_of
 
 if TYPE_CHECKING:
     from agentbook.models.provider_client import Client
@@ -99,6 +101,19 @@ class ProviderModel:
         for fallback in self.fallback:
             fallback.check()
 
+    def check_file(self, file: File) -> None:
+        """Raise `UsageError` if neither this model nor a fallback can read a file.
+
+        :meta private:
+        """
+        if not self._may_accept(file):
+            raise UsageError(refusal_of(self.name, file))
+
+    def _may_accept(self, file: File) -> bool:
+        if self._client is None:  # a recording answers, or another process
+            return True
+        return self._client.accepts(file) or any(fallback._may_accept(file) for fallback in self.fallback)
+
     def secrets(self) -> dict[str, str]:
         """Return the credentials of this model and its fallbacks for redaction, each with its name."""
         found = {} if self._client is None else dict(self._client.secrets)
@@ -109,15 +124,13 @@ class ProviderModel:
     async def respond(self, request: ModelRequest) -> ModelReply:
         """Send one request, without retrying. Raises `ModelError` on failure."""
         client = await self._ready()
-        return await client.respond(request)
+        pieces = [piece async for piece in client.reply(request, stream=False)]
+        return cast(ModelReply, pieces[-1])
 
     async def stream(self, request: ModelRequest) -> AsyncGenerator[str | ModelReply, None]:
         """Like `respond`, but yield text chunks before the complete reply."""
         client = await self._ready()
-        if not (self._streams and client.streams):
-            yield await client.respond(request)
-            return
-        async with aclosing(client.stream(request)) as pieces:
+        async with aclosing(client.reply(request, stream=self._streams)) as pieces:
             async for piece in pieces:
                 yield piece
 

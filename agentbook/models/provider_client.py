@@ -7,7 +7,7 @@ import inspect
 import os
 import re
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, contextmanager, nullcontext, suppress
 from contextvars import Context
 from functools import partial
 from typing import Any, cast
@@ -24,8 +24,10 @@ from pydantic_ai.settings import ModelSettings
 from agentbook.base.errors import ConfigError, MissingExtra, ModelError
 from agentbook.durable.journal.model_requests import credentials_of
 from agentbook.models.api_keys import MIN_KEY_LENGTH, bare, keys, without_keys
-from agentbook.models.messages import ModelReply, ModelRequest
+from agentbook.models.files import File
+from agentbook.models.messages import ModelReply, ModelRequest, TruncatedReply
 from agentbook.models.metering import Meter
+from agentbook.models.provider_files import accepts, with_accepted_files, without_rejected_files
 from agentbook.models.provider_messages import (
     CallSeparator,
     messages_of,
@@ -117,7 +119,28 @@ class Client:
             return {tool.name: tool.parameters_json_schema for tool in tools}
         return {}
 
-    async def respond(self, request: ModelRequest) -> ModelReply:
+    def accepts(self, file: File) -> bool:
+        return accepts(self._built, file)
+
+    async def reply(self, request: ModelRequest, *, stream: bool) -> AsyncGenerator[str | ModelReply, None]:
+        """Yield any streamed text, and then the reply. A request that fails with files is sent once without them."""
+        send = self._stream if stream and self.streams else self._respond
+        request = with_accepted_files(request, self._built, self.name)
+        has_started = False
+        try:
+            async with aclosing(send(request)) as pieces:
+                async for piece in pieces:
+                    has_started = True
+                    yield piece
+        except ModelError as error:
+            without_files = without_rejected_files(request, error)
+            if without_files is None or has_started or isinstance(error, TruncatedReply):
+                raise
+            async with aclosing(send(without_files)) as pieces:
+                async for piece in pieces:
+                    yield piece
+
+    async def _respond(self, request: ModelRequest) -> AsyncGenerator[str | ModelReply, None]:
         with failures(self.name, self.secrets):
             async with self._loop_connections() as model:
                 with Meter(model).listening() as meter:
@@ -127,9 +150,9 @@ class Client:
                         model_settings=self._settings,
                         model_request_parameters=parameters_of(request),
                     )
-            return reply_of(meter.priced(response), self.name)
+            yield reply_of(meter.priced(response), self.name)
 
-    async def stream(self, request: ModelRequest) -> AsyncGenerator[str | ModelReply, None]:
+    async def _stream(self, request: ModelRequest) -> AsyncGenerator[str | ModelReply, None]:
         with failures(self.name, self.secrets):
             async with self._loop_connections() as model, AsyncExitStack() as opened:
                 streaming = direct.model_request_stream(

@@ -12,8 +12,10 @@ from typing import Any, cast
 
 from pydantic import JsonValue
 from pydantic_ai.messages import (
+    AudioUrl,
     BinaryContent,
     CompactionPart,
+    DocumentUrl,
     ImageUrl,
     ModelMessage,
     ModelMessagesTypeAdapter,
@@ -34,7 +36,9 @@ from pydantic_ai.messages import (
     ToolCallPart,
     ToolCallPartDelta,
     ToolReturnPart,
+    UserContent,
     UserPromptPart,
+    VideoUrl,
 )
 from pydantic_ai.messages import ModelRequest as ProviderRequest
 from pydantic_ai.models import Model, ModelRequestParameters
@@ -47,6 +51,7 @@ from agentbook.base.errors import ModelError
 from agentbook.base.prices import usage_of
 from agentbook.durable.calls.call_previews import RequestPreview
 from agentbook.models.chat_completions import FAILED_FINISH_REASONS, StreamedCall, StreamedCalls
+from agentbook.models.files import Attachment, File
 from agentbook.models.messages import (
     PYDANTIC_AI,
     UNKNOWN_CALL,
@@ -64,7 +69,7 @@ from agentbook.models.messages import (
     reject_truncated,
     well_formed,
 )
-from agentbook.models.plain_values import Sent, as_json, as_text, readable, without_images
+from agentbook.models.plain_values import Sent, as_json, as_text, readable, without_attachments
 
 CALL = "call"
 """In a stored response part, the key that holds the index of the matching entry in `ModelReply.tool_calls`."""
@@ -78,6 +83,8 @@ _KEPT = (
     "timestamp",
 )
 """The response fields that a later request may need."""
+
+_URL_CLASSES = {"audio": AudioUrl, "video": VideoUrl, "image": ImageUrl}
 
 _CALL_FIELDS = ("tool_name", "args", "tool_call_id")
 
@@ -111,22 +118,22 @@ def parameters_of(request: ModelRequest) -> ModelRequestParameters:
     return ModelRequestParameters(function_tools=tools)
 
 
-def content_of(content: object) -> str | list[str | ImageUrl | BinaryContent]:
-    """Convert a value to text, or to a list of text and image parts. Nested images follow the text that held them."""
+def content_of(content: object) -> str | list[UserContent]:
+    """Convert a value to text, or to a list of text, images and files. Nested ones follow the text that held them."""
     value = readable(content)
     items = [value]
     if isinstance(value, list):
         listed = cast("list[object]", value)
-        if any(isinstance(item, Image) for item in listed):
+        if any(isinstance(item, Attachment) for item in listed):
             items = listed
-    parts: list[str | ImageUrl | BinaryContent] = []
+    parts: list[UserContent] = []
     for item in items:
-        if isinstance(item, Image):
-            parts.append(_image(item))
+        if isinstance(item, Attachment):
+            parts.append(_attached(item))
             continue
-        images: list[Image] = []
-        parts.append(as_text(without_images(item, images)))
-        parts.extend(map(_image, images))
+        nested: list[Attachment] = []
+        parts.append(as_text(without_attachments(item, nested)))
+        parts.extend(map(_attached, nested))
     if len(parts) == 1 and isinstance(parts[0], str):
         return parts[0]
     return parts
@@ -139,16 +146,25 @@ def _result(message: ToolMessage) -> ToolReturnPart:
     if message.interrupted is not None:
         content = UNKNOWN_CALL.format(cause=message.interrupted.cause)
         if message.interrupted.partial:
-            output = as_text(without_images(message.interrupted.partial, []))
+            output = as_text(without_attachments(message.interrupted.partial, []))
             content += f" Partial output before the interruption: {output}"
         return ToolReturnPart(message.name, content, message.call_id, outcome="interrupted")
     return ToolReturnPart(message.name, content_of(message.output), message.call_id)
 
 
-def _image(image: Image) -> ImageUrl | BinaryContent:
-    if image.url.startswith("data:"):
-        return BinaryContent.from_data_uri(image.url)
-    return ImageUrl(image.url)
+def _attached(attachment: Attachment) -> UserContent:
+    url = attachment.url
+    if isinstance(attachment, Image):
+        return BinaryContent.from_data_uri(url) if url.startswith("data:") else ImageUrl(url)
+    return _file(attachment)
+
+
+def _file(file: File) -> UserContent:
+    data = file.data
+    if data is not None:
+        return BinaryContent(data, media_type=file.media_type, identifier=file.name or None)
+    url_class = _URL_CLASSES.get(file.media_type.partition("/")[0], DocumentUrl)
+    return url_class(file.url, media_type=file.media_type, identifier=file.name or None)
 
 
 def response_of(message: AssistantMessage) -> ModelResponse:

@@ -19,10 +19,11 @@ from IPython.utils.text import DollarFormatter
 from agentbook.base.errors import UsageError
 from agentbook.base.notices import echo
 from agentbook.book import Book
+from agentbook.models.files import Attachment
 from agentbook.models.messages import Image
-from agentbook.models.plain_values import as_text, check_prompt, readable, without_images
+from agentbook.models.plain_values import as_text, check_prompt, readable, without_attachments
 
-Part = str | Image
+Part = str | Attachment
 
 _BRACES = re.compile(
     r"""
@@ -152,16 +153,16 @@ def _parts_of(value: Any) -> list[Part]:
         value = shown.data or Image(url=shown.url)
     check_prompt(value)
     plain = readable(value)
-    if isinstance(plain, Image):
+    if isinstance(plain, Attachment):
         return [plain]
     if isinstance(plain, str):
         return [_ADDRESS.sub("", plain)]  # an address would make the value look changed after every restart
 
-    images: list[Image] = []
-    plain = without_images(plain, images)
+    attachments: list[Attachment] = []
+    plain = without_attachments(plain, attachments)
     if isinstance(plain, list) and plain and hasattr(value, "columns"):
-        return [_as_csv(cast("list[Any]", plain)), *images]
-    return [as_text(cast("object", plain)), *images]
+        return [_as_csv(cast("list[Any]", plain)), *attachments]
+    return [as_text(cast("object", plain)), *attachments]
 
 
 def _as_csv(rows: list[Any]) -> str:
@@ -185,4 +186,4 @@ def _joined(parts: list[Part]) -> list[Part]:
             merged[-1] += part
         else:
             merged.append(part)
-    return [part for part in merged if isinstance(part, Image) or part.strip()]
+    return [part for part in merged if isinstance(part, Attachment) or part.strip()]

@@ -12,6 +12,7 @@ from heapq import nsmallest
 from html import escape
 from typing import NamedTuple
 
+from agentbook.base.media_types import size_in_words
 from agentbook.base.state.folders import FILE
 from agentbook.base.state.values import StoredValue
 from agentbook.history.calls import Call, StateChange
@@ -162,7 +163,7 @@ def _column_types(table: StoredValue) -> dict[str, str] | None:
 
 def _summary(value: StoredValue) -> str:
     if value.form == "file":
-        return _bytes(value.size)
+        return size_in_words(value.size)
     return _content(value) or _kind(value)
 
 
@@ -182,19 +183,11 @@ def _kind(value: StoredValue) -> str:
     return visible(value.kind, 60)
 
 
-def _bytes(size: int) -> str:
-    if size < 1_000:
-        return plural(size, "byte")
-    if size < 999_950:
-        return f"{size / 1_000:.1f} kB"
-    return f"{size // 1_000_000:,}.{size // 100_000 % 10} MB"  # a forged size could overflow a float
-
-
 def _cells(name: str, value: StoredValue | None) -> list[str]:
     if value is None:
         return [_shown_name(name), "", "", ""]
     kind = f"{_kind(value)} (pickle)" if value.form == "pickle" else _kind(value)
-    return [_shown_name(name), kind, _content(value), _bytes(value.size)]
+    return [_shown_name(name), kind, _content(value), size_in_words(value.size)]
 
 
 def _first_names(values: Mapping[str, StoredValue], most: int) -> list[str]:

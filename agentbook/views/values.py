@@ -20,7 +20,7 @@ from pydantic import JsonValue
 from pydantic_core import from_json
 
 from agentbook.base import codec
-from agentbook.base.codec.arrow_and_images import RichPart, StoredTable, outline, placeholder_of
+from agentbook.base.codec.arrow_and_images import RichPart, StoredFile, StoredTable, outline, placeholder_of
 from agentbook.base.errors import JournalError, ValueNotJournalable
 from agentbook.base.mixed_scripts import mixed_words
 from agentbook.base.value_lines import as_json, escape_invisible, has_rows, is_visible, lines_of, needs_quotes, rows_of
@@ -336,14 +336,17 @@ def has_pictures(value: JsonValue) -> bool:
     return not all(isinstance(part, StoredTable) for part in parts)
 
 
-def render_parts(value: JsonValue, limits: DisplayLimits, *, tables: bool = True, pictures: bool = True) -> str:
-    """Render only the tables and pictures in a value."""
+def render_parts(
+    value: JsonValue, limits: DisplayLimits, *, tables: bool = True, pictures: bool = True, files: bool = True
+) -> str:
+    """Render only the tables and pictures in a value. A file's chip counts as a picture."""
     parts: list[RichPart] = []
     outline(value, parts)
     parts = [part for part in parts if (tables if isinstance(part, StoredTable) else pictures)]
+    parts = [part for part in parts if files or not isinstance(part, StoredFile)]
     shown = "".join(_parts(parts[:_PARTS], limits))
     if len(parts) > _PARTS:
-        shown += note(f"{len(parts) - _PARTS:,} more tables or images are not shown.")
+        shown += note(f"{len(parts) - _PARTS:,} more tables, images or files are not shown.")
     return shown
 
 
@@ -366,6 +369,8 @@ def _parts(parts: Sequence[RichPart], limits: DisplayLimits) -> Iterator[str]:
     for part in parts:
         if isinstance(part, StoredTable):
             yield _stored_table(part, limits)
+        elif isinstance(part, StoredFile):
+            yield f"<div>{chip(part)}</div>"
         elif not part.startswith("data:"):
             yield note(f"This image is on the web, and is not loaded: {sentence(part, _CELL)}")
         elif len(part) > room:
@@ -439,6 +444,15 @@ def _cell(value: object) -> str:
 
 def text(shown: str) -> str:
     return f'<pre tabindex="0">{escape(shown)}</pre>'
+
+
+def chip(file: StoredFile) -> str:
+    return f'<bdi class="ab-file">{escape(sentence(file.description, _CELL))}</bdi>'
+
+
+def lines(shown: str) -> str:
+    """Render text with explicit line breaks, which survive where styles are stripped."""
+    return f'<div class="ab-text">{"<br>".join(escape(shown).splitlines())}</div>'
 
 
 def note(shown: str) -> str:

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, cast
 
-from agentbook.agents.authoring.agents import BaseAgent, SubAgent, WrappedAgent
+from agentbook.agents.authoring.agents import Agent, BaseAgent, SubAgent, WrappedAgent
 from agentbook.agents.authoring.workflows import Handler, WorkflowFunction
+from agentbook.base import codec
 from agentbook.base.wrappers import try_wrap_foreign
 from agentbook.durable.journal.redaction import Redactor
+from agentbook.models import ProviderModel
+from agentbook.models.plain_values import check_prompt, files_in, of_stored
 
 Runnable = BaseAgent | Handler[Any] | WorkflowFunction
 
@@ -29,6 +32,16 @@ def declared_in(namespace: Mapping[str, object]) -> dict[str, Runnable]:
         if isinstance(what, BaseAgent | Handler | WorkflowFunction):
             found[variable] = cast("Runnable", what)
     return found
+
+
+def check_message(what: object, content: object) -> None:
+    """Raise `UsageError` if a message to an `Agent` has a file that its model cannot read."""
+    if not isinstance(what, Agent) or isinstance(content, str):
+        return
+    check_prompt(content)
+    if isinstance(what.model, ProviderModel):
+        for file in files_in(of_stored(codec.encode(content, "input"))):
+            what.model.check_file(file)
 
 
 def prepare(what: Runnable, redactor: Redactor) -> None:

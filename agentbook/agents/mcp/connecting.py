@@ -22,6 +22,8 @@ from mcp.client.stdio import stdio_client
 from mcp.client.streamable_http import streamable_http_client
 from mcp_types import (
     CONNECTION_CLOSED,
+    AudioContent,
+    BlobResourceContents,
     CallToolResult,
     EmbeddedResource,
     ImageContent,
@@ -33,8 +35,8 @@ from pydantic_core import ValidationError, from_json
 
 from agentbook.base import system
 from agentbook.base.errors import ToolError
-from agentbook.models import Image
-from agentbook.models.plain_values import as_text
+from agentbook.models import File, Image
+from agentbook.models.plain_values import as_text, replace_attachments
 
 T = TypeVar("T")
 
@@ -229,8 +231,12 @@ def value_of(result: CallToolResult) -> object:
 
 def failure(parts: list[object], data: object) -> ToolError:
     """Build a `ToolError` from the server's message, with any structured data on a separate line."""
-    lines = ["[image omitted]" if isinstance(part, Image) else as_text(part) for part in _with_data(parts, data)]
+    lines = [as_text(replace_attachments(part, _omitted)) for part in _with_data(parts, data)]
     return ToolError("MCPError", "\n".join(lines) or "The tool failed without an error message.")
+
+
+def _omitted(attachment: object) -> str:
+    return "[image omitted]" if isinstance(attachment, Image) else "[file omitted]"
 
 
 def _with_data(parts: list[object], data: object) -> list[object]:
@@ -262,6 +268,10 @@ def _is_json_of(part: object, data: object) -> bool:
         return False
 
 
+def _file(media_type: str | None, base64: str, name: str = "") -> File:
+    return File(url=f"data:;base64,{base64}", media_type=media_type or "", name=name)
+
+
 def _part(content: object) -> object:
     match content:
         case TextContent():
@@ -270,8 +280,11 @@ def _part(content: object) -> object:
             return Image(url=f"data:image/{content.mime_type.rpartition('/')[2]};base64,{content.data}")
         case EmbeddedResource(resource=TextResourceContents() as resource):
             return resource.text
+        case AudioContent():
+            return _file(content.mime_type, content.data)
+        case EmbeddedResource(resource=BlobResourceContents() as resource):
+            return _file(resource.mime_type, resource.blob, str(resource.uri).rpartition("/")[2])
         case ResourceLink():
             return {"name": content.name, "uri": str(content.uri)}
         case _:
-            # Audio and binary files cannot be sent to a model, so use a placeholder.
             return f"[{getattr(content, 'type', 'content')} omitted]"

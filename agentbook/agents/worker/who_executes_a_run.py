@@ -115,6 +115,11 @@ class KnownCode:
         iteration = run.step.iteration if earlier is None else earlier.iteration
         self._upcoming[run.run] = _Upcoming(started, iteration, after_answer)
 
+    def newest(self, run: str) -> Started | None:
+        """Return the agent that is scheduled for a run, or else the one that executes it."""
+        upcoming = self._upcoming.get(run)
+        return self.runs.get(run) if upcoming is None else upcoming.started
+
     def switch_if_due(self, run: RunSnapshot) -> Runnable | None:
         """Bind a run to its scheduled agent and return that agent, if the run has reached the scheduled turn."""
         upcoming = self._upcoming.get(run.run)

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from pydantic import JsonValue
 
+from agentbook.base import media_types
 from agentbook.base.codec import buffers, columns
 from agentbook.base.codec.scalars import TAG, Fields, Reader, Unstorable, bytes_to_text
 from agentbook.base.optional_libraries import loaded_class
@@ -25,12 +26,14 @@ from agentbook.base.optional_libraries import loaded_class
 LIBRARIES = frozenset({"pyarrow", "polars", "PIL", "matplotlib"})
 
 IMAGE_CLASS = "agentbook.models.messages:Image"
+_FILE_CLASS = "agentbook.models.files:File"
 
 ARROW = "arrow.ipc"
 """The tag of a pyarrow or polars value. `kind` names its class, and `dtype` keeps redaction from resizing it."""
 
 _ARROW_CLASSES = {"pyarrow": ("Table", "RecordBatch", "ChunkedArray", "Array"), "polars": ("DataFrame", "Series")}
 _BASE64_IMAGE = re.compile("iVBORw|/9j/|R0lGOD|UklGR.{7}RUJQ")  # how PNG, JPEG, GIF and WebP start
+_BASE64_START = re.compile("[A-Za-z0-9+/]{16}")
 _PNG_MODES = ("1", "L", "LA", "P", "RGB", "RGBA", "I;16")
 
 
@@ -41,12 +44,18 @@ class StoredTable(NamedTuple):
     rows: int
 
 
-RichPart = StoredTable | str
-"""A table, or the URL of a picture."""
+class StoredFile(NamedTuple):
+    """A document or a recording within a value, as its name, type and size."""
+
+    description: str
+
+
+RichPart = StoredTable | StoredFile | str
+"""A table, a file, or the URL of a picture."""
 
 
 def outline(value: JsonValue, parts: list[RichPart] | None = None) -> JsonValue:
-    """Replace each table and picture in a serialized value with a placeholder, and append it to `parts`."""
+    """Replace each table, picture and file in a serialized value with a placeholder, and append it to `parts`."""
     if parts is None:
         parts = []
     if isinstance(value, list):
@@ -57,7 +66,11 @@ def outline(value: JsonValue, parts: list[RichPart] | None = None) -> JsonValue:
 
 
 def placeholder_of(value: JsonValue, parts: list[RichPart]) -> str | None:
-    """Return the text that stands for a table or a picture, and append that to `parts`. For other values, None."""
+    """Return the text that stands for a table, picture or file, and append that to `parts`. For other values, None."""
+    description = _file_in(value)
+    if description is not None:
+        parts.append(StoredFile(description))
+        return f"({description})"
     match value:
         case {"$type": str(tag), "rows": int(rows)} if tag in ("pandas.DataFrame", "pandas.Series", ARROW):
             parts.append(StoredTable(value, rows))
@@ -70,9 +83,29 @@ def placeholder_of(value: JsonValue, parts: list[RichPart]) -> str | None:
             parts.append(f"data:;base64,{data}")
             return "(image)"
         case {"kind": "binary", "media_type": str(media_type), "data": str(data)}:  # Pydantic AI's, in URL-safe base64
-            if media_type.startswith("image/"):
-                parts.append(f"data:;base64,{data.replace('-', '+').replace('_', '/')}")
+            parts.append(f"data:;base64,{data.replace('-', '+').replace('_', '/')}")
             return f"({media_type})"
+        case _:
+            return None
+
+
+def _file_in(value: Any) -> str | None:
+    """Describe a serialized `File`, a file of Pydantic AI or a file's bytes. Return None for pictures and the rest."""
+    match value:
+        case {"$type": str(), "fields": {"kind": "binary"} as fields}:
+            return _file_in(fields)
+        case {"$type": str(), "fields": {"kind": "document-url" | "audio-url" | "video-url" as kind, "url": str(url)}}:
+            return media_types.described(url, kind.removesuffix("-url"), None)
+        case {"class": str(name), "fields": {"url": str(url)} as fields} if name == _FILE_CLASS:
+            return media_types.described_url(url, str(fields.get("media_type")), str(fields.get("name") or ""))
+        case {"kind": "binary", "media_type": str(kind), "data": {"base64": str(data)} | str(data)}:
+            if kind.startswith("image/"):
+                return None
+            name = value.get("_identifier") or value.get("identifier") or ""
+            return media_types.described(str(name), kind, media_types.decoded_size(data))
+        case {"$type": "bytes", "base64": str(data)} if _BASE64_START.match(data):
+            kind = media_types.type_of_data(b64decode(data[:16]))
+            return kind and media_types.described("", kind, media_types.decoded_size(data))
         case _:
             return None
 

@@ -342,6 +342,7 @@ async def send(
     core.name_run(run)
     if _interactive() and await inputs.find(core.connection, run, step, request_id) is None:
         await in_thread(core.definitions.renew_for_message, [run, mode], {})
+    core.definitions.check_message(run, content)
     connection = core.connection
     redactor = core.redactor
     stored, created = await inputs.submit(

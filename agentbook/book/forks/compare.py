@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
     _Report = EvaluationReport[Any, Any, Any]
 
+_LONGEST_BASE64 = 100  # enough for a digest or an id
 _QUOTED = 70
 """Characters of each call that the summary quotes."""
 
@@ -492,7 +493,7 @@ def _json(value: object) -> str:
 
 @codec.untrusted()
 def _without_binary(value: Any) -> object:
-    """Replace the encoded tables and arrays in plain data with their rows, and each image with a digest."""
+    """Replace the encoded tables and arrays in plain data with their rows, and each image or file with a digest."""
     match value:
         case _ if codec.is_tabular(value):
             if len(json.dumps(value)) <= MAX_CELLS:  # a cell takes at least one character, so none is omitted
@@ -500,6 +501,10 @@ def _without_binary(value: Any) -> object:
             return [of_stored(value), f"(digest {codec.digest(value)[:8]})"]
         case {"url": str(url)} if value.keys() == {"url"} and url.startswith("data:image/"):
             return f"(image {codec.digest(url)[:8]})"
+        case {"url": str(url), "media_type": str()} if url.startswith("data:"):
+            return {**value, "url": f"(file {codec.digest(url)[:8]})"}
+        case {"$type": "bytes", "base64": str(data)} if len(data) > _LONGEST_BASE64:
+            return f"(bytes {codec.digest(value)[:8]})"
         case dict():
             return {name: _without_binary(item) for name, item in cast("dict[str, object]", value).items()}
         case list():

@@ -22,8 +22,8 @@ from agentbook.durable.journal.payloads import unspilled
 from agentbook.durable.runs import storage
 from agentbook.history.calls import Call
 from agentbook.history.exchanges import by_message, counterpart
-from agentbook.models.messages import Image
-from agentbook.models.plain_values import as_json, of_stored, without_images
+from agentbook.models.files import Attachment
+from agentbook.models.plain_values import as_json, of_stored, placeholder, without_attachments
 from agentbook.views.card import Frame
 from agentbook.views.chat import forms
 from agentbook.views.messages import Message, to_json
@@ -39,14 +39,14 @@ class _Editable:
 
     Attributes:
         argument: the field of `ForkChange` that takes the edited value.
-        images: the images for which `value` has placeholders.
+        attachments: the pictures and files for which `value` has placeholders.
         refusal: the reason why the value cannot be edited. The call can still be made again.
     """
 
     label: str
     value: JsonValue = None
     argument: str = "value"
-    images: list[Image] = field(default_factory=list[Image])
+    attachments: list[Attachment] = field(default_factory=list[Attachment])
     refusal: str = ""
 
 
@@ -71,9 +71,9 @@ async def edit_or_fork(run: Run, message: Mapping[str, object], by: str | None =
         if editable.refusal:
             raise UsageError(editable.refusal)
         edited = parse_json("the value", str(message["value"]))
-        change = replace(change, **{editable.argument: _with_images(edited, editable.images)})
+        change = replace(change, **{editable.argument: _with_attachments(edited, editable.attachments)})
     elif point is not None and point.kind == "input":  # without a value, the fork would drop the message
-        change = replace(change, value=_with_images(editable.value, editable.images))
+        change = replace(change, value=_with_attachments(editable.value, editable.attachments))
     await forking.fork(run.book.core, run.id, change, elsewhere=by is not None)
     return {**done, "run": change.run_id}
 
@@ -162,10 +162,10 @@ def _reply(call: Call) -> _Editable:
 
 
 def _read_by_model(label: str, stored: JsonValue) -> _Editable:
-    images: list[Image] = []
+    attachments: list[Attachment] = []
     with codec.untrusted():
-        read = without_images(of_stored(stored), images)
-    return _Editable(label, as_json(read), images=images)
+        read = without_attachments(of_stored(stored), attachments)
+    return _Editable(label, as_json(read), attachments=attachments)
 
 
 def _read_by_code(label: str, stored: JsonValue) -> _Editable:
@@ -174,15 +174,17 @@ def _read_by_code(label: str, stored: JsonValue) -> _Editable:
     return read if is_plain else _Editable(label, refusal=_TYPED)
 
 
-def _with_images(value: object, images: list[Image]) -> object:
-    """Reverse `without_images` for the placeholders that the user has kept."""
+def _with_attachments(value: object, attachments: list[Attachment]) -> object:
+    """Reverse `without_attachments` for the placeholders that the user has kept."""
     match value:
         case str():
-            placeholders = {f"(image {number})": image for number, image in enumerate(images, 1)}
+            placeholders = {placeholder(item, number): item for number, item in enumerate(attachments, 1)}
             return placeholders.get(value, value)
         case list():
-            return [_with_images(item, images) for item in cast("list[object]", value)]
+            return [_with_attachments(item, attachments) for item in cast("list[object]", value)]
         case dict():
-            return {name: _with_images(item, images) for name, item in cast("dict[str, object]", value).items()}
+            return {
+                name: _with_attachments(item, attachments) for name, item in cast("dict[str, object]", value).items()
+            }
         case _:
             return value

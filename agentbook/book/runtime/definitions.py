@@ -14,7 +14,7 @@ from pydantic import JsonValue
 from agentbook.agents.authoring import BaseAgent, Runnable
 from agentbook.agents.authoring.agents import RemoteAgent
 from agentbook.agents.authoring.reloading import outdated_tools
-from agentbook.agents.authoring.runnables import declared_in, prepare
+from agentbook.agents.authoring.runnables import check_message, declared_in, prepare
 from agentbook.agents.worker.who_executes_a_run import (
     Started,
     ask_owner,
@@ -238,6 +238,12 @@ class Definitions:
         else:
             self._runtime.service.call(self._runtime.worker.known.schedule, run, renewed, mode)
         self._allow_limits_of(agent, run_id)
+
+    def check_message(self, run_id: str, content: object) -> None:
+        """Raise `UsageError` if this book executes a run, and knows that its model cannot read a steer or follow-up."""
+        started = self._runtime.worker.known.newest(run_id)
+        if started is not None:
+            check_message(started.what, content)
 
     def _adopt_conversation(self, run: RunSnapshot) -> None:
         """Adopt this notebook's conversation from an earlier kernel, if it is between two answers."""

@@ -77,6 +77,7 @@ _CODEC_FIELDS = frozenset({TAG, "class", "kind", "zone", "dtype", "unset", "fact
 _ERROR_FIELDS = frozenset({"error", "raised", "cause", "interrupted"})
 _ENDING_FIELDS = _ERROR_FIELDS | {"output"}
 
+_DATA_URL = re.compile(r"data:[^,]{0,200};base64,")
 _BINARY = ("bytes", "bytearray", "numpy.array", "arrow.ipc")
 
 _BLOCK = 2**20
@@ -220,7 +221,7 @@ class Redactor:
     def _walk(self, value: JsonValue) -> JsonValue:
         match value:
             case str():
-                return self._text(value)
+                return self._text(self._embedded(value))
             case list():
                 return [self._walk(item) for item in value]
             case dict():
@@ -234,6 +235,17 @@ class Redactor:
                 return {self._text(key): self._walk(item) for key, item in value.items()}
             case _:
                 return value
+
+    def _embedded(self, text: str) -> str:
+        """Redact the file in a data URL. A placeholder within its base64 would make the whole file unreadable."""
+        head = _DATA_URL.match(text)
+        if head is None or self._text(text) == text:
+            return text
+        try:
+            data = base64.b64decode(text[head.end() :], validate=True)
+        except ValueError:
+            return text
+        return head[0] + bytes_to_text(self._bytes(data, None))
 
     def _redact_serialized(self, stored: Fields, kind: JsonValue) -> JsonValue:
         """Redact a serialized non-JSON value in a way that keeps it decodable."""

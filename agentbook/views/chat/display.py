@@ -42,7 +42,7 @@ from os.path import commonprefix
 from pydantic import JsonValue
 
 from agentbook.base.notices import printable
-from agentbook.views import markdown, model_activity, words
+from agentbook.views import markdown, model_activity, values, words
 from agentbook.views.card import Frame
 from agentbook.views.chat.asks import UNSAFE
 from agentbook.views.chat.call_panel import Panel
@@ -342,12 +342,7 @@ def _html_message(entry: Entry) -> str:
         return entry.sourced.html()
     if entry.kind == "agent":
         return f'<div class="ab-md">{markdown.render(entry.text)}</div>'
-    return _lines(entry.text)
-
-
-def _lines(text: str) -> str:
-    """Render text with explicit line breaks, which survive where styles are stripped."""
-    return f'<div class="ab-text">{"<br>".join(escape(text).splitlines())}</div>'
+    return values.lines(entry.text)
 
 
 def _speaker(who: str, by: str | None) -> str:
@@ -396,14 +391,15 @@ def _called(placed: Placed) -> str:
 
 def _html_ask(ask: Ask) -> str:
     choices = " · ".join(label for label, _ in ask.choices)
-    more = "".join(_lines(text) for text in (ask.detail, choices) if text)
+    more = "".join(values.lines(text) for text in (ask.detail, choices) if text)
     title = ask.html or f'<b class="ab-text">{escape(ask.title)}</b>'
     return f'<div class="ab-ask ab-ask-{ask.kind}" role="group">{title}{ask.difference or ""}{more}</div>'
 
 
 def _html_input(message: InputStatus) -> str:
     delivery = f'<div class="ab-delivery">{escape(message.delivery)}</div>'
-    return f'<div class="ab-entry ab-person ab-said">{_speaker(YOU, message.by)}{_lines(message.text)}{delivery}</div>'
+    text = values.lines(message.text)
+    return f'<div class="ab-entry ab-person ab-said">{_speaker(YOU, message.by)}{text}{delivery}</div>'
 
 
 def render_text(chat: Chat) -> str:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from html import escape
 
 from pydantic import JsonValue
 
 from agentbook.base import codec
-from agentbook.base.codec.arrow_and_images import RichPart, outline
+from agentbook.base.codec.arrow_and_images import RichPart, StoredFile, outline
 from agentbook.durable.journal.payloads import is_blob
 from agentbook.views import values
 from agentbook.views.chat.types import Entry
@@ -30,9 +31,23 @@ def _captioned(value: JsonValue) -> str:
 def with_value(entry: Entry, value: JsonValue) -> Entry:
     """Add the fields, tables and pictures of a message or an answer."""
     if _captioned(value) or not values.is_structure(value):
-        return replace(entry, attachments=values.render_parts(value, values.SAVED) or None)
+        attachments = values.render_parts(value, values.SAVED, files=False) or None
+        return replace(entry, fields=_with_chips(entry.text, value), attachments=attachments)
     pictures = values.render_parts(value, values.SAVED, tables=False)
     return replace(entry, fields=values.fields(value, values.MESSAGE), attachments=pictures or None)
+
+
+def _with_chips(text: str, value: JsonValue) -> str | None:
+    """Render a text with a chip in place of the words for each file. Return None if the value has no file."""
+    attached: list[RichPart] = []
+    outline(value, attached)
+    files = {part for part in attached if isinstance(part, StoredFile)}
+    if not files:
+        return None
+    html = values.lines(text)
+    for file in files:
+        html = html.replace(escape(f"({file.description})"), values.chip(file))
+    return html
 
 
 def spoken(response: JsonValue) -> JsonValue:

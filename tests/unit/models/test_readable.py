@@ -17,10 +17,11 @@ import pytest
 from pydantic import BaseModel, Field
 from pydantic_ai import BinaryContent, ToolReturn
 
-from agentbook import ConfigError, Image, ModelRequest
+from agentbook import Agent, ConfigError, File, Image, ModelRequest
 from agentbook.base import codec
-from agentbook.models import ToolMessage, as_model
+from agentbook.models import AssistantMessage, ToolMessage, UserMessage, as_model
 from agentbook.models.model import ask
+from agentbook.models.plain_values import readable
 from agentbook.models.provider_messages import messages_of
 
 PNG = b"\x89PNG\r\n\x1a\n"
@@ -112,3 +113,24 @@ def test_invalid_image_never_reaches_a_provider(tmp_path):
     with pytest.raises(ConfigError, match="PNG, JPEG"):
         Image.read(file)
     assert "image omitted" in read(codec.encode(Image(url="data:image/png;base64,AAAA")))[1]
+
+
+@pytest.mark.parametrize(
+    ("file", "expected"),
+    [
+        (File(url="data:;base64,JVBERi0xAA=="), File(url="data:application/pdf;base64,JVBERi0xAA==")),
+        (File(url="data:application/pdf;base64,iVBORw0KGgo="), Image(url="data:image/png;base64,iVBORw0KGgo=")),
+        (File(url="data:audio/mp3;base64,A"), "(file omitted: its data is damaged)"),
+        (File(url="https://example.org/a.mp3?v=1"), File(url="https://example.org/a.mp3?v=1", media_type="audio/mpeg")),
+        ({"kind": "document-url", "url": "gs://ours/a.pdf"}, {"kind": "document-url", "url": "gs://ours/a.pdf"}),
+    ],
+)
+def test_a_file_is_read_as_what_it_holds_and_plain_json_names_no_bucket(file, expected):
+    assert readable(file) == readable(readable(file)) == expected
+
+
+@pytest.mark.parametrize(("pages", "is_kept"), [(2, True), (20, False)])
+def test_a_pdf_takes_room_in_the_context_window_by_its_pages(pages, is_kept):
+    pdf = readable(b"%PDF-1.7" + b"<</Type /Page>>" * pages + bytes(500_000))
+    messages = [UserMessage(content=pdf), AssistantMessage(text="Read."), UserMessage(content="And?")]
+    assert (Agent.keep_recent(max_tokens=10_000)(messages) == messages) is is_kept

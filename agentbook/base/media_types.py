@@ -1,0 +1,91 @@
+"""Recognizes the format of a document or a recording, and describes a file in a few words."""
+
+from __future__ import annotations
+
+import functools
+import mimetypes
+import re
+
+UNKNOWN_TYPE = "application/octet-stream"
+
+_SIGNATURES = {
+    "application/pdf": rb"%PDF-",
+    "audio/wav": rb"RIFF.{4}WAVE",
+    "audio/mpeg": rb"ID3[\x02-\x04]\x00",
+    "audio/ogg": rb"OggS\x00",
+    "audio/flac": rb"fLaC[\x00\x80]",
+    "audio/mp4": rb".{4}ftypM4A ",
+    "video/mp4": rb".{4}ftyp(isom|mp4[12])",
+}
+_OFFICE = "application/vnd.openxmlformats-officedocument"
+_EXTENSIONS = {
+    ".docx": f"{_OFFICE}.wordprocessingml.document",
+    ".xlsx": f"{_OFFICE}.spreadsheetml.sheet",
+    ".pptx": f"{_OFFICE}.presentationml.presentation",
+    ".md": "text/markdown",
+    ".ogg": "audio/ogg",
+    ".flac": "audio/flac",
+    ".m4a": "audio/mp4",
+}
+"""The extensions that Python's own table lacks in some versions."""
+_ALIASES = {
+    "audio/mp3": "audio/mpeg",
+    "audio/wave": "audio/wav",
+    "audio/x-wav": "audio/wav",
+    "audio/x-aiff": "audio/aiff",
+    "audio/x-flac": "audio/flac",
+    "audio/x-m4a": "audio/mp4",
+    "image/jpg": "image/jpeg",
+}
+_TEXT = re.compile(r"text/.*|application/(.*\+|x-)?(json|xml|yaml|toml)")
+
+
+def type_of_data(data: bytes) -> str | None:
+    """Return the media type that the first bytes of a document or a recording reveal."""
+    return next((kind for kind, start in _SIGNATURES.items() if re.match(start, data, re.DOTALL)), None)
+
+
+def type_of_name(name: str) -> str | None:
+    """Return the media type of a file name's extension, which is the same on every machine."""
+    return _types_by_extension().get("." + name.rpartition(".")[2].lower())
+
+
+@functools.cache
+def _types_by_extension() -> dict[str, str]:
+    return mimetypes.MimeTypes().types_map[True] | _EXTENSIONS
+
+
+def registered(media_type: str) -> str:
+    """Return a media type in the spelling that providers accept, without its parameters."""
+    bare = media_type.partition(";")[0].strip().lower()
+    return _ALIASES.get(bare, bare)
+
+
+def is_text(media_type: str) -> bool:
+    return _TEXT.fullmatch(media_type) is not None
+
+
+def described(name: str, media_type: str, size: int | None) -> str:
+    """Describe a file as ``report.pdf, application/pdf, 12.3 kB``. `size` is in bytes."""
+    kind = next((suffix[1:] for suffix, known in _EXTENSIONS.items() if known == media_type and _OFFICE in known), None)
+    facts = [name[:120], kind or media_type[:60], "" if size is None else size_in_words(size)]
+    return ", ".join(filter(None, facts))
+
+
+def described_url(url: str, media_type: str, name: str) -> str:
+    """Describe the file in a data URL, or at an address."""
+    if url.startswith("data:"):
+        return described(name, media_type, decoded_size(url.partition(",")[2]))
+    return described(name or url, media_type, None)
+
+
+def size_in_words(size: int) -> str:
+    if size < 1_000:
+        return "1 byte" if size == 1 else f"{size} bytes"
+    if size < 999_950:
+        return f"{size / 1_000:.1f} kB"
+    return f"{size // 1_000_000:,}.{size // 100_000 % 10} MB"  # a forged size could overflow a float
+
+
+def decoded_size(base64: str) -> int:
+    return len(base64.rstrip("=")) * 3 // 4

@@ -1,0 +1,92 @@
+"""`File`: a document, a recording or a video for a model. It travels in a conversation as an `Image` does."""
+
+from __future__ import annotations
+
+import re
+from base64 import b64decode
+from pathlib import Path
+from typing import Any, TypeAlias, cast
+from urllib.parse import urlsplit
+
+from pydantic import BaseModel, ConfigDict, model_validator
+
+from agentbook.base import codec, media_types
+from agentbook.models.messages import Image, data_url
+
+_REMOTE_URL = re.compile(r"(https?|gs|s3)://")
+_DATA_URL = re.compile(r"data:([^,]*);base64,")
+
+
+class File(BaseModel):
+    """A PDF, another document, audio or video in a prompt or a tool result.
+
+    The journal stores the URL, and a file that is read from disk is embedded in a data URL. A model receives a text
+    file as text, and a picture as an `Image`.
+
+    Attributes:
+        url: ``https://…``, a bucket's ``gs://…`` or ``s3://…``, or ``data:application/pdf;base64,…``.
+        media_type: Defaults to the type in a data URL, or else to that of the URL's extension, or else to PDF.
+        name: The name that views show.
+
+    Raises:
+        ValueError: `url` has another form.
+
+    Example:
+        >>> File(url="https://example.org/terms.pdf")
+        File(https://example.org/terms.pdf, application/pdf)
+    """
+
+    model_config = ConfigDict(frozen=True, extra="forbid", defer_build=codec.DEFER_BUILD)
+
+    url: str
+    media_type: str = ""
+    name: str = ""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _with_media_type(cls, fields: Any) -> Any:
+        if not isinstance(fields, dict):
+            return fields
+        given = cast("dict[str, Any]", fields)
+        url = str(given.get("url"))
+        embedded = _DATA_URL.match(url)
+        if embedded:
+            inferred = embedded[1] or media_types.UNKNOWN_TYPE
+        elif _REMOTE_URL.match(url):
+            inferred = type_of_url(url) or "application/pdf"
+        else:
+            raise ValueError("Invalid file URL: expected https://… or a data URL. For a path, use File.read(path).")
+        return {**given, "media_type": media_types.registered(str(given.get("media_type") or inferred))}
+
+    @classmethod
+    def read(cls, path: str | Path) -> File:
+        """Load a file. Its first bytes decide its type if they are a known signature, and otherwise its extension.
+
+        Raises:
+            OSError: The file cannot be read.
+        """
+        path = Path(path)
+        data = path.read_bytes()
+        kind = media_types.type_of_data(data) or media_types.type_of_name(path.name) or media_types.UNKNOWN_TYPE
+        return cls(url=data_url(kind, data), name=path.name)
+
+    @property
+    def data(self) -> bytes | None:
+        """The embedded content, or None if the file is elsewhere. Raises `ValueError` if the URL is damaged."""
+        if not self.url.startswith("data:"):
+            return None
+        return b64decode(self.url.partition(",")[2] + "==")  # the padding may be missing
+
+    def __str__(self) -> str:
+        return media_types.described_url(self.url, self.media_type, self.name)
+
+    def __repr__(self) -> str:
+        return f"File({self})"
+
+
+Attachment: TypeAlias = Image | File
+"""What a model receives beside the text of a message."""
+
+
+def type_of_url(url: str) -> str | None:
+    return media_types.type_of_name(urlsplit(url).path)
