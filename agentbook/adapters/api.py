@@ -73,7 +73,7 @@ from agentbook.base.errors import (
     ToolError,
 )
 from agentbook.base.ids import check_run_id
-from agentbook.base.prices import usage_in
+from agentbook.base.prices import usage_of_reply
 from agentbook.base.wrappers import reducers, register_wrapper
 from agentbook.book.book import Book, current, current_or_open, open_books
 from agentbook.book.cells.block_display import show_block
@@ -169,7 +169,7 @@ __all__ = [
     "typed_by_function",
     "typed_by_schema",
     "typed_fields",
-    "usage_in",
+    "usage_of_reply",
     "validation_error",
     "variable_name",
     "warn",

@@ -142,7 +142,7 @@ def usage_of(response: ModelResponse) -> dict[str, JsonValue]:
     return _priced(requests, None if usage.cost is None else float(usage.cost))
 
 
-def usage_in(
+def usage_of_reply(
     parts: Iterable[Json], headers: Mapping[str, str], *, model: str, url: str, provider: str = ""
 ) -> dict[str, JsonValue]:
     """Return the token counts in a provider's reply, and its cost in US dollars if known. Empty if it has neither.

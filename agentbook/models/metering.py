@@ -18,7 +18,7 @@ from typing import Any
 from pydantic_ai.messages import ModelResponse
 from pydantic_ai.models import Model
 
-from agentbook.base.prices import usage_in
+from agentbook.base.prices import usage_of_reply
 
 _listening: ContextVar[Meter | None] = ContextVar("meter", default=None)
 
@@ -64,7 +64,7 @@ class Meter:
         [(headers, body)] = self._replies
         url = "" if response.pricing_provider else response.provider_url or ""
         provider = response.pricing_provider or response.provider_name or ""
-        usage = usage_in(_parts_of(body), headers, model=self._model_name, url=url, provider=provider)
+        usage = usage_of_reply(_parts_of(body), headers, model=self._model_name, url=url, provider=provider)
         if "cost" in usage:
             response.usage.cost = Decimal(str(usage["cost"]))
         return response

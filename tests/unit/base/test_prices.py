@@ -3,14 +3,14 @@
 import pytest
 from genai_prices import Usage, calc_price
 
-from agentbook.base.prices import usage_in
+from agentbook.base.prices import usage_of_reply
 
 LOCAL = "https://127.0.0.1/v1/chat/completions"
 CHAT = {"prompt_tokens": 1000, "completion_tokens": 100}
 
 
 def cost_of(reply, model="gpt-4o", url=LOCAL, **headers):
-    return usage_in([reply], headers, model=model, url=url).get("cost")
+    return usage_of_reply([reply], headers, model=model, url=url).get("cost")
 
 
 def listed(model, provider, context=None, **more):
@@ -55,7 +55,7 @@ def test_a_model_with_open_weights_has_no_price_at_an_unknown_address(model):
 
 
 def test_ollama_has_no_price_whatever_its_model_is_called():
-    usage = usage_in([{"prompt_eval_count": 9, "eval_count": 2}], {}, model="gpt-4o", url=LOCAL)
+    usage = usage_of_reply([{"prompt_eval_count": 9, "eval_count": 2}], {}, model="gpt-4o", url=LOCAL)
     assert usage == {"input_tokens": 9, "output_tokens": 2}
 
 
@@ -79,4 +79,4 @@ def test_searches_and_the_service_tier_are_priced():
 
 @pytest.mark.parametrize("usage", [None, "many", [1], {"prompt_tokens": "9", "iterations": 1}])
 def test_a_reply_without_counts_has_no_usage(usage):
-    assert usage_in([{"usage": usage}], {}, model="gpt-4o", url=LOCAL) == {}
+    assert usage_of_reply([{"usage": usage}], {}, model="gpt-4o", url=LOCAL) == {}
