@@ -104,7 +104,9 @@ class ContextSnapshot:
             if _is_scalar(value) or id(value) in self._parts or id(value) in self._contents:
                 continue
             self._objects.append(value)
-            parts = _parts_of(value, is_watched=id(value) in root_ids or _package_of(value) in packages)
+            parts = None
+            with suppress(Exception):  # an unreadable object must not fail a call that has had its effect
+                parts = _parts_of(value, is_watched=id(value) in root_ids or _package_of(value) in packages)
             if parts is None:
                 self._contents[id(value)] = _content_of(value)
             else:
@@ -123,15 +125,26 @@ class ContextSnapshot:
             value = self._parts.get(id(value), {}).get(key, _ABSENT)
         return value
 
-    def outline(self, value: object, ancestors: tuple[int, ...] = ()) -> Any:
-        """Return a value as JSON that is equal in every process. A client or the like counts only with its class."""
-        if _is_scalar(value):
-            return codec.encode(value) if is_serializable(value) else repr(value)
-        parts = self._parts.get(id(value))
-        if parts is None or id(value) in ancestors:
-            return [type(value).__name__, self._contents.get(id(value))]
-        ancestors = (*ancestors, id(value))
-        return [type(value).__name__, {repr(key): self.outline(part, ancestors) for key, part in parts.items()}]
+    def outline(self, value: object) -> Any:
+        """Return a value as JSON that is equal in every process. A client or the like counts only with its class.
+
+        Raises:
+            RecursionError: the value is too deep, or has too many paths, as objects that refer to each other do.
+        """
+        visits = itertools.count()
+
+        def visit(value: object, ancestors: tuple[int, ...]) -> Any:
+            if next(visits) > 2 * _MAX_PARTS:
+                raise RecursionError
+            if _is_scalar(value):
+                return codec.encode(value) if is_serializable(value) else repr(value)
+            parts = self._parts.get(id(value))
+            if parts is None or id(value) in ancestors:
+                return [type(value).__name__, self._contents.get(id(value))]
+            ancestors = (*ancestors, id(value))
+            return [type(value).__name__, {repr(key): visit(part, ancestors) for key, part in parts.items()}]
+
+        return visit(value, ())
 
     def differences(self, later: ContextSnapshot) -> Iterator[Path]:
         """Yield the paths at which a later snapshot of the same roots has other values."""
@@ -166,7 +179,10 @@ class ContextSnapshot:
         is_opaque = id(old) in self._contents and self._contents[id(old)] is None
         if old is _ABSENT or new is _ABSENT or is_opaque:
             return False
-        return self.outline(old) == later.outline(new)
+        try:
+            return self.outline(old) == later.outline(new)
+        except RecursionError:
+            return False
 
     def describe(self, path: Path) -> str:
         """Return a path as Python code."""

@@ -119,7 +119,7 @@ def _llama_index_roots(context: Any) -> dict[str, object]:
 
 
 def _adk_roots(context: Any) -> dict[str, object]:
-    if not hasattr(context, "state"):
+    if not hasattr(getattr(context, "state", None), "to_dict"):
         return {}
     state = ContextStore(context.state.to_dict, context.state.__setitem__)
     if not hasattr(context, "actions"):

@@ -159,6 +159,19 @@ def test_a_value_that_cannot_be_stored_is_left_out_with_a_warning(book, in_block
     assert "0123" not in json.dumps([repr(getattr(record, "value", "")) for record in book.get("r").journal()])
 
 
+def test_objects_that_refer_to_each_other_do_not_hold_up_a_call(in_block):
+    @wrapped
+    def move(context, item):
+        context["at"] = context["at"].items[1]
+
+    orders = [Order() for _ in range(30)]
+    for order in orders:
+        order.items += orders
+    in_block(move({"at": orders[0]}))
+    with pytest.warns(AgentbookWarning, match="a value of type Order cannot be stored"):
+        in_block(move({"at": orders[0]}))
+
+
 def test_a_tool_that_raises_after_a_change_warns_at_once(in_block):
     @wrapped
     def fail(order, item):
