@@ -1,6 +1,6 @@
 """The lines of code that an error about an unwrapped tool proposes. They use only names that the user has."""
 
-# pyright: basic
+# pyright: basic, reportPrivateUsage=true
 
 from __future__ import annotations
 

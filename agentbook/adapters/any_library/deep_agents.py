@@ -3,7 +3,7 @@
 See internals/any-library.md, Built-in tools.
 """
 
-# pyright: basic
+# pyright: basic, reportPrivateUsage=true
 
 from __future__ import annotations
 

@@ -3,7 +3,7 @@
 The rest of a library's context, such as its usage and its callbacks, changes all the time, and is not watched.
 """
 
-# pyright: basic
+# pyright: basic, reportPrivateUsage=true
 
 from __future__ import annotations
 
