@@ -355,6 +355,8 @@ class Transcript:
         ordered: list[Entry] = []
         parents: dict[Call | None, str | None] = {None: None}
         for history, event, under, call, handover in story_of(self._history):
+            if call is not None and call.kind == "model" and under is not None and under.kind == "tool" and under.step:
+                parents[under] = _row_id(under)  # another library's tool has delegated to an agent
             parent = parents[under]
             if call is not None:
                 parents[call] = _row_id(call) if call.child else parent  # the steps inside a tool are not indented

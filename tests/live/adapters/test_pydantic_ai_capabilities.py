@@ -95,17 +95,21 @@ def test_the_summary_of_a_history_is_part_of_the_recorded_request(book):
     assert "They have talked." in str(book.get("order").calls()[-1].request.messages)
 
 
-def test_an_agent_that_a_hook_calls_inherits_the_workspace(book, workspace):
+def test_an_agent_that_a_hook_calls_inherits_the_workspace_and_is_shown_below_the_tool(book, workspace):
     hooks = Hooks()
 
     @hooks.on.after_tool_execute
     async def review(ctx, *, result, **_):
-        return (await Agent(TestModel(), capabilities=[Reading()]).run("Review.", workspace=ctx.workspace)).output
+        reviewer = Agent(TestModel(), name="reviewer", capabilities=[Reading()])
+        return (await reviewer.run("Review.", workspace=ctx.workspace)).output
 
     def look() -> str:
         return "seen"
 
-    assert book.start(clerk(workspace, hooks, tools=[look]), "go").wait() == '{"look":"first second"}'
+    run = book.start(clerk(workspace, hooks, tools=[look]), "go")
+    assert run.wait() == '{"look":"first second"}'
+    rows = {entry.position: entry for entry in run.chat.entries if entry.kind in ("call", "model")}
+    assert rows["1.1/reviewer/1.0"].parent == rows["1.1"].id
 
 
 def test_a_try_reuses_the_calls_of_an_agent_that_runs_after_a_tool(book):

@@ -1,9 +1,15 @@
 """Planning, skills, compaction and sub-agents of pydantic-ai-harness. Run with `make soak NAME=libraries`."""
 
 import asyncio
+import json
 import re
+import subprocess
+import sys
+from contextlib import closing
 
 import pytest
+from providers.script import Answer, Call
+from providers.server import ModelServer
 from pydantic_ai import Agent, ModelHTTPError
 from pydantic_ai.capabilities import CompactionThreshold, Hooks, LocalWorkspace, PrefixTools
 from pydantic_ai.workspaces import LocalWorkspaceBackend
@@ -15,7 +21,10 @@ from pydantic_ai_harness.sub_agents import SubAgent, SubAgents
 from pydantic_ai_harness.tool_output_limits import Band, Summarize, ToolOutputLimits
 from pydantic_evals import Case, Dataset
 from support.deadlines import DEADLINE
-from support.harness_agents import Office
+from support.documented_code import ROOT, blocks
+from support.harness_agents import STEPS, Office
+from support.kernels import Kernel
+from support.processes import environment
 
 from agentbook import Budget, Durable, LimitReached, RunHalted, crashlab
 from agentbook.testing import assert_replays
@@ -104,6 +113,30 @@ def test_a_killed_run_resumes_with_its_plan_and_refunds_once(book, office, fault
         assert process.wait() == -9
     book.register(agent)
     assert (plan_in(book.get("order").wait()), counts(office)) == (PLAN, ONCE)
+
+
+SCRIPT = """
+import os, sys
+from pathlib import Path
+from agentbook import Durable
+from support.harness_agents import Office
+
+class Dying(Office):
+    def note(self, what):
+        super().note(what)
+        if what == "manager" and self.count(what) == 7:
+            os.kill(os.getpid(), 9)
+
+print(Dying(Path.cwd()).manager(sys.argv[1]).run_sync("go", capabilities=[Durable("order")]).output)
+"""
+
+
+def test_a_killed_script_resumes_with_its_plan_and_its_summary(book, settings, office):
+    options = {"cwd": office.folder, "env": environment(settings), "text": True}
+    command = [sys.executable, "-c", SCRIPT, WHOLE]
+    assert subprocess.call(command, **options) == -9
+    assert plan_in(subprocess.check_output(command, **options)) == PLAN
+    assert counts(office) == ONCE | {"manager": 11}
 
 
 def test_the_laboratory_needs_a_stand_in_only_for_the_refund(office):
@@ -333,3 +366,45 @@ def test_a_sub_agent_that_the_model_has_given_up_does_not_continue_in_a_replay(b
         run.resume()
         answer = run.wait()
     assert (len(plan_in(answer)), office.count("cashier")) == (2, 0)
+
+
+@pytest.fixture
+def following_the_guide():
+    """A provider whose models plan, load the skill, delegate and refund."""
+
+    def respond(_, body):
+        offered = [tool.get("name") for tool in body["tools"]]
+        calls = [STEPS["plan"], STEPS["skill"], STEPS["delegate"]]
+        if "refund" in offered:
+            calls = [("refund", {"order": 42})]
+        made = sum(item.get("type") == "function_call" for item in body["input"])
+        return Answer(calls=(Call(*calls[made]),)) if made < len(calls) else Answer("Order 42 is refunded.")
+
+    with closing(ModelServer(respond)) as provider:
+        yield provider
+
+
+def test_the_cells_of_the_guide_run_and_a_new_kernel_pays_nothing_again(settings, following_the_guide, tmp_path):
+    variables = {"AGENTBOOK_DIR": str(settings.dir), "AGENTBOOK_NAMESPACE": settings.namespace}
+    for _ in range(2):
+        kernel = Kernel(tmp_path, **variables, **following_the_guide.environment).start()
+        try:
+            for block in blocks("docs/how-to/harness.md", "ipython"):
+                cell = kernel.execute(block.code)
+                assert cell.errors == []
+                assert "UsageError" not in cell.text
+        finally:
+            kernel.stop()
+        assert len(following_the_guide.asked) == 12  # six for the turn, and six for the evaluation
+
+
+def test_pip_installs_the_newest_harness_beside_agentbook():
+    """Each harness pins one Pydantic AI. If ours excludes it, pip silently takes an old harness."""
+
+    def harness_of(*arguments):
+        command = [sys.executable, "-m", "pip", "install", "--dry-run", "--ignore-installed", "--quiet", "--report=-"]
+        report = json.loads(subprocess.check_output([*command, *arguments, "pydantic-ai-harness"], cwd=ROOT))
+        versions = {item["metadata"]["name"]: item["metadata"]["version"] for item in report["install"]}
+        return versions["pydantic-ai-harness"]
+
+    assert harness_of(".[lab,models,evals]") == harness_of("--no-deps")

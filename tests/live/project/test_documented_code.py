@@ -36,6 +36,8 @@ from agentbook.notebook.magics import MAGICS
 PAGES = ["README.md", *sorted(path.relative_to(ROOT).as_posix() for path in (ROOT / "docs").rglob("*.md"))]
 USER_PAGES = [page for page in PAGES if not page.startswith(("docs/contributing/", "docs/internals/"))]
 PYDANTIC_AI = "docs/how-to/pydantic-ai.md"
+HARNESS = "docs/how-to/harness.md"
+"""`tests/live/adapters/with_harness.py` runs its cells."""
 NOT_INSTALLED = ["docs/how-to/frameworks.md"]
 """`make soak NAME=libraries` installs their libraries, and runs these pages."""
 CONVERSATION = (Answer(calls=(Call("refund", {"order": 42}),)), Answer("Order 42 is refunded."), Answer("On Monday."))
@@ -139,7 +141,7 @@ def test_the_documented_agent_loop_resumes_after_a_kill_and_reads_a_follow_up(bo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", [page for page in PAGES if has_untested_cells(page)])
+@pytest.mark.parametrize("page", [page for page in PAGES if has_untested_cells(page) and page != HARNESS])
 def test_the_cells_of_a_page_run_in_a_kernel(page, settings, tmp_path):
     kernel = Kernel(tmp_path, AGENTBOOK_DIR=str(settings.dir), AGENTBOOK_NAMESPACE=settings.namespace).start()
     try:
@@ -256,6 +258,14 @@ def test_every_class_that_a_page_mentions_is_public():
         "CodeAgent",
         "Crew",
         "Invoice",
+        "CompactOnRequest",
+        "Planning",
+        "PruneToolResults",
+        "RelevanceCompaction",
+        "Skills",
+        "SubAgents",
+        "SummarizingCompaction",
+        "ToolOutputLimits",
     }
     known = {*dir(agentbook), *adapter_api.__all__, *dir(builtins), *elsewhere}
     assert [(page, name) for page, (name,) in mentions(r"([A-Z][a-z]\w+)(?:[(.]|$)") if name not in known] == []
