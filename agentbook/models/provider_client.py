@@ -250,7 +250,7 @@ def secrets_of(model: Model) -> dict[str, str]:
     found = credentials_of(described)
     for fallback in getattr(model, "models", ()):
         found |= secrets_of(fallback)
-    key = getattr(client, "api_key", None)
+    key = _api_key(client)
     if isinstance(key, str) and len(key) >= MIN_KEY_LENGTH:
         found[key] = "API key"
     return found
@@ -266,7 +266,8 @@ def maker_of(model: Model) -> Callable[[], Model] | None:
         return None
     # A provider holds an HTTP client next to its SDK client only if it created that client itself.
     owns_client = any(hasattr(item, "event_hooks") for item in vars(provider).values())
-    options = {"api_key": getattr(provider.client, "api_key", None), "base_url": provider.base_url}
+    options = {"api_key": _api_key(provider.client), "base_url": provider.base_url}
+    options["retry_options"] = _google_options(provider.client).get("retry_options")
     if not owns_client or not options["api_key"]:
         return None
     accepted = {name: options[name] for name in options.keys() & inspect.signature(type(provider)).parameters}
@@ -278,13 +279,25 @@ def maker_of(model: Model) -> Callable[[], Model] | None:
         return None
 
 
+def _api_key(client: object) -> object:
+    return getattr(getattr(client, "_api_client", client), "api_key", None)  # Google's client has no public accessor
+
+
+def _google_options(client: object) -> dict[str, Any]:
+    """Return the HTTP options of Google's client, without its connections. Other clients have none."""
+    options = getattr(getattr(client, "_api_client", None), "_http_options", None)
+    if options is None:
+        return {}
+    return {name: getattr(options, name) for name in ("api_version", "headers", "retry_options", "timeout")}
+
+
 def _with_provider(model: Callable[..., Model], provider: Callable[[], object]) -> Model:
     return model(provider=provider())
 
 
 def _address(model: Model) -> list[object]:
     client: object = getattr(model.provider, "client", None)
-    address: list[object] = [model.model_id, model.base_url, getattr(client, "api_key", None)]
+    address: list[object] = [model.model_id, model.base_url, _api_key(client), _google_options(client)]
     for attribute in ("default_headers", "default_query"):
         sent: dict[str, object] = getattr(client, attribute, {})
         address += [(name, value) for name, value in sent.items() if isinstance(value, str)]

@@ -98,7 +98,7 @@ def _function_of(tool: object) -> Any:
     return getattr(schema, "function", None)
 
 
-def _planning_of(ctx: RunContext[Any], tool: object) -> Any:
+def planning_of(ctx: RunContext[Any], tool: object) -> Any:
     """Return the `Planning` that has added a tool, or None."""
     toolset = getattr(_function_of(tool), "__self__", None)
     if _class_of(toolset) != "PlanningToolset":
@@ -115,7 +115,7 @@ def with_known_options(ctx: RunContext[Any], tool: Any) -> Any:
     if name == _DELEGATE and not _is_subclassed(ctx, "SubAgents"):
         changes["durable"] = False  # the sub-agent's calls are the steps
         metadata[_DELEGATES] = True
-    elif _has_own_plan(_planning_of(ctx, tool)):
+    elif _has_own_plan(planning_of(ctx, tool)):
         changes["sequential"] = True  # each call is identified by the plan that the previous one has left
     elif name not in _READS or _is_subclassed(ctx, _READS[name]):
         return tool
@@ -140,7 +140,7 @@ class PlanInMemory:
     @classmethod
     def of(cls, ctx: RunContext[Any], tool: object, *, is_fork: bool) -> PlanInMemory | None:
         """Return the plan of a planning tool. A fork leaves a store alone that the user shares with other runs."""
-        planning = _planning_of(ctx, tool)
+        planning = planning_of(ctx, tool)
         if planning is None or (is_fork and not _has_own_plan(planning)):
             return None
         store = planning.resolve_store(ctx)

@@ -108,8 +108,8 @@ def test_an_agent_that_a_hook_calls_inherits_the_workspace_and_is_shown_below_th
 
     run = book.start(clerk(workspace, hooks, tools=[look]), "go")
     assert run.wait() == '{"look":"first second"}'
-    rows = {entry.position: entry for entry in run.chat.entries if entry.kind in ("call", "model")}
-    assert rows["1.1/reviewer/1.0"].parent == rows["1.1"].id
+    rows = {entry.who: entry for entry in run.chat.entries}
+    assert rows["reviewer"].parent == rows["look"].id
 
 
 def test_a_try_reuses_the_calls_of_an_agent_that_runs_after_a_tool(book):

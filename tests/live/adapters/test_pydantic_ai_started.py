@@ -10,10 +10,13 @@ import pytest
 from agents import helpdesk
 from agents.helpdesk import Answer, calling, careful, pay, payer
 from agents.ledger import Ledger
+from google.genai.types import HttpRetryOptions
 from openai import AsyncOpenAI
 from providers import script
 from pydantic_ai import Agent, BinaryContent
+from pydantic_ai.models.google import GoogleModel
 from pydantic_ai.models.openai import OpenAIChatModel
+from pydantic_ai.providers.google import GoogleProvider
 from pydantic_ai.providers.openai import OpenAIProvider
 from support.deadlines import DEADLINE
 from support.processes import environment, python
@@ -190,6 +193,14 @@ def test_a_model_is_made_again_only_if_nothing_of_it_is_lost():
     again = maker_of(OpenAIChatModel("m", provider=OpenAIProvider(**given), settings={"seed": 1}))()
     assert (again.base_url, again.client.api_key, again.settings) == (*given.values(), {"seed": 1})
     assert maker_of(OpenAIChatModel("m", provider=OpenAIProvider(openai_client=AsyncOpenAI(**given)))) is None
+
+
+def test_a_google_model_is_made_again_so_that_the_book_can_close_its_connections():
+    retries = HttpRetryOptions(attempts=7)
+    provider = GoogleProvider(api_key="mine", base_url="http://localhost:1/", retry_options=retries)
+    make = maker_of(GoogleModel("gemini", provider=provider))
+    assert make is not None
+    assert make().base_url == "http://localhost:1/"
 
 
 def test_a_saga_above_it_names_the_calls_that_it_cannot_undo(new_book):

@@ -12,8 +12,15 @@ from providers.script import Answer, Call
 from providers.server import ModelServer
 from pydantic_ai import Agent, ModelHTTPError
 from pydantic_ai.capabilities import CompactionThreshold, Hooks, LocalWorkspace, PrefixTools
+from pydantic_ai.models.test import TestModel
 from pydantic_ai.workspaces import LocalWorkspaceBackend
-from pydantic_ai_harness.compaction import ClearToolResults, CompactOnRequest, SummarizingCompaction, TieredCompaction
+from pydantic_ai_harness.compaction import (
+    ClearToolResults,
+    CompactOnRequest,
+    RelevanceCompaction,
+    SummarizingCompaction,
+    TieredCompaction,
+)
 from pydantic_ai_harness.file_system import FileSystem
 from pydantic_ai_harness.planning import InMemoryPlanStore, Planning, SqlitePlanStore
 from pydantic_ai_harness.skills import Skills
@@ -132,7 +139,7 @@ print(Dying(Path.cwd()).manager(sys.argv[1]).run_sync("go", capabilities=[Durabl
 
 
 def test_a_killed_script_resumes_with_its_plan_and_its_summary(book, settings, office):
-    options = {"cwd": office.folder, "env": environment(settings), "text": True}
+    options = {"cwd": office.folder, "env": environment(settings) | {"PYTHONPATH": str(ROOT / "tests")}, "text": True}
     command = [sys.executable, "-c", SCRIPT, WHOLE]
     assert subprocess.call(command, **options) == -9
     assert plan_in(subprocess.check_output(command, **options)) == PLAN
@@ -301,6 +308,42 @@ def test_a_try_reuses_the_requests_before_an_edited_tool(book, office):
     edited = book.start(office.manager(WHOLE, dump=dump), "go", cell="ask")
     assert (plan_in(edited.wait(DEADLINE)), counts(office)) == (PLAN, ONCE)
     assert any(call.source for call in edited.calls())
+
+
+def test_a_try_does_not_write_an_equal_plan_to_a_database_again(book, office):
+    capabilities = [Planning(store=SqlitePlanStore(str(office.folder / "db")))]
+    book.start(office.manager("plan", capabilities), "go", cell="ask").wait()
+    edited = book.start(office.manager("plan", capabilities), "go on", cell="ask")
+    edited.wait(DEADLINE)
+    assert [bool(call.source) for call in edited.calls() if call.name == "write_plan"] == [True]
+
+
+def test_a_cell_starts_a_try_only_after_an_edit_also_of_a_sub_agent(book, office):
+    def started(instructions):
+        capabilities = [*office.everything()[:-1], SubAgents([SubAgent(office.cashier(instructions=instructions))])]
+        agent = office.manager("plan delegate", capabilities)
+        run = book.start(agent, "go", cell="ask")
+        run.wait(DEADLINE)
+        assert book.start(agent, "go", cell="ask").id == run.id
+        return run.id
+
+    assert started("Be brief.") == started("Be brief.") != started("Be kind.")
+    assert counts(office) == {"manager": 3, "cashier": 4, "summary": 0, "refund": 1}
+
+
+def test_parallel_sub_agents_are_replayed_each_with_its_own_calls(book, office):
+    answer = resumed(office, "delegate+delegate dump", [SubAgents([SubAgent(office.cashier())])], turn=3)
+    assert (answer[:5], office.count("cashier"), office.count("refund")) == ("order", 4, 2)
+
+
+def test_the_judges_of_relevance_are_model_calls(book, office):
+    judge = TestModel(custom_output_args={"needed_verbatim": 0, "still_matters": 1}, model_name="judge")
+    relevance = RelevanceCompaction(judge, summarizer=office.summarizing(), target_tokens=10, keep_tokens=10)
+    report = evaluated(
+        book, office.manager("read read dump read", [Planning(), CompactionThreshold(tokens=3000), relevance])
+    )
+    positions = [call.position for call in book.get(report.cases[0].attributes["run"]).calls()]
+    assert any(position.startswith("4.judge/") for position in positions)
 
 
 def test_a_follow_up_continues_from_the_summary(book, office):
