@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, is_dataclass, replace
+from pathlib import PurePath
 from typing import Any, cast
 from weakref import WeakValueDictionary
 
@@ -336,7 +337,7 @@ def _instructions(agent: AbstractAgent[Any, Any]) -> Iterator[object]:
 
 
 def _user_code_in(value: object, depth: int = 0) -> Iterator[object]:
-    """Yield the functions and the user's own objects in capabilities or toolsets, apart from the tools."""
+    """Yield the options, functions, agents and user's objects in capabilities or toolsets, apart from the tools."""
     kind = type(value)
     package = str(getattr(value, "__module__", "builtins")).partition(".")[0]
     held: Iterable[object] = ()
@@ -344,7 +345,17 @@ def _user_code_in(value: object, depth: int = 0) -> Iterator[object]:
         held = cast("Sequence[object]", value)
     elif kind is dict:
         held = cast("dict[object, object]", value).values()
+    elif isinstance(value, AbstractAgent):
+        yield PydanticAgent(cast("AbstractAgent[Any, Any]", value), name="sub-agent").behavior
+    elif isinstance(value, Model):
+        yield _comparable(cast("object", value))
+    elif package == "pydantic_ai_harness" and is_dataclass(kind):
+        options = _options_of(value)
+        yield _plain_options(kind, options)
+        held = options.values()
     elif package == "pydantic_ai":
+        if isinstance(value, AbstractCapability) and is_dataclass(kind):
+            yield _plain_options(kind, _options_of(cast("object", value)))
         if isinstance(value, AbstractCapability | AbstractToolset) or kind.__module__.endswith(".hooks"):
             held = list(getattr(cast("object", value), "__dict__", {}).values())
     elif package != "agentbook" and (
@@ -354,6 +365,20 @@ def _user_code_in(value: object, depth: int = 0) -> Iterator[object]:
     if depth < _MOST_NESTED:
         for item in held:
             yield from _user_code_in(item, depth + 1)
+
+
+def _options_of(capability: Any) -> dict[str, object]:
+    """Return the arguments of a dataclass, without the defaults, which an upgrade may change."""
+    values = ((field, getattr(capability, field.name, field.default)) for field in fields(capability) if field.init)
+    return {field.name: value for field, value in values if value is not field.default}
+
+
+def _plain_options(kind: type, options: dict[str, object]) -> list[object]:
+    plain: list[object] = [kind.__name__]
+    for name, value in options.items():
+        items = cast("Sequence[object]", value) if isinstance(value, list | tuple) else [value]
+        plain += [[name, str(item)] for item in items if isinstance(item, str | int | float | PurePath)]
+    return plain
 
 
 def _comparable(value: object) -> object:

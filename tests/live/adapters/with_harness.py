@@ -119,7 +119,7 @@ def test_a_killed_run_resumes_with_its_plan_and_refunds_once(book, office, fault
     with crashlab.holder(agent, start="order", input="go", fault=fault) as process:
         assert process.wait() == -9
     book.register(agent)
-    assert (plan_in(book.get("order").wait()), counts(office)) == (PLAN, ONCE)
+    assert (plan_in(book.attach("order").wait()), counts(office)) == (PLAN, ONCE)
 
 
 SCRIPT = """
