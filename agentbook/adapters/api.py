@@ -627,7 +627,9 @@ class AgentSession:
     async def decision(self, name: str, work: Work[T]) -> T:
         """Record the value of `work` like `step`, but run it outside the step, so nested agents are journaled too."""
         step = self._names.local(self._names.peek(name))
-        if self.is_recorded(name):
+        nested = f"{self._names.peek(name)}/"
+        is_wanted = is_recording() and any(other.startswith(nested) for other in self._run.facts.steps)
+        if self.is_recorded(name) and not is_wanted:  # a recording needs the replies of the nested agents
             await self.skip(step)
             return await self.step(name, work)
         with _SessionScope(self, step):

@@ -266,7 +266,9 @@ def _exchange(line: Json, before: list[AnyExchange]) -> Exchange:
         messages = [*earlier.after, *messages]
         if preamble is None:
             preamble = earlier.request.preamble
-    request = ModelRequest.model_validate({**cast("Json", preamble), "messages": messages})
+    with codec.untrusted():
+        fields = cast("Json", codec.decode(preamble))  # a schema's `$defs` and `$ref` are stored escaped
+    request = ModelRequest.model_validate({**fields, "messages": messages})
     reply = ModelReply.model_validate(line["reply"])
     return Exchange(cast("str", line["run"]), cast("str", line["model"]), request, reply)
 

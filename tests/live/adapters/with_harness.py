@@ -12,6 +12,7 @@ from providers.script import Answer, Call
 from providers.server import ModelServer
 from pydantic_ai import Agent, ModelHTTPError
 from pydantic_ai.capabilities import CompactionThreshold, Hooks, LocalWorkspace, PrefixTools
+from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel
 from pydantic_ai.workspaces import LocalWorkspaceBackend
 from pydantic_ai_harness.compaction import (
@@ -33,7 +34,7 @@ from support.harness_agents import STEPS, Office
 from support.kernels import Kernel
 from support.processes import environment
 
-from agentbook import Budget, Durable, LimitReached, RunHalted, crashlab
+from agentbook import Budget, Durable, LimitReached, RunHalted, crashlab, record
 from agentbook.testing import assert_replays
 
 WHOLE = "plan skill file delegate dump read finish add read"
@@ -85,6 +86,21 @@ def resumed(office, script, capabilities, turn):
 
 def evaluated(book, agent, **options):
     return book.evaluate(agent, Dataset(name="orders", cases=[Case(name="one", inputs="go")]), name="e", **options)
+
+
+@pytest.mark.parametrize("script", ["delegate dump dump dump", "plan add read"])
+def test_a_recording_has_the_summaries_and_delegated_requests_of_a_finished_run(book, office, monkeypatch, script):
+    monkeypatch.setattr(FunctionModel, "system", "provider")  # a scripted model is not recorded
+    file = office.folder / "answers.jsonl"
+    answer = book.start(office.manager(script), "go", run_id="live").wait()
+    try:
+        record(file)
+        book.start(office.manager(script), "go", run_id="live").wait()
+        asked = counts(office)
+        record(file, recorded=True, tools=["refund"] if "delegate" in script else [])
+        assert (book.start(office.manager(script), "go").wait(), counts(office)) == (answer, asked)
+    finally:
+        record(None)
 
 
 def test_a_run_counts_each_summary_and_delegated_request_once(book, office):

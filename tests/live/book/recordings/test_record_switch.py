@@ -11,6 +11,7 @@ import pydantic_ai
 import pytest
 from providers.script import Answer, Call
 from providers.server import ModelServer
+from pydantic import BaseModel
 from pydantic_ai import PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
 from support.deadlines import DEADLINE
 
@@ -86,6 +87,25 @@ def test_secrets_are_redacted_in_a_recording_and_match_any_value(book, tmp_path,
     assert told(book, monkeypatch, "a dummy in CI", "exported", RecordedModel(exported))[0] == answer
     monkeypatch.setenv("AGENTBOOK_SECRETS", "TOKEN")
     assert_replays(exported, Agent("clerk", model=Echo(), instructions="The token is a dummy in CI."))
+
+
+@pytest.mark.parametrize("library", ["agentbook", "pydantic-ai"])
+def test_a_tool_whose_schema_has_references_is_no_change(book, provider, tmp_path, library):
+    class Item(BaseModel):
+        parts: list["Item"] = []
+
+    def order(items: list[Item], gift: Item) -> str:
+        """Order items."""
+        return "ordered"
+
+    agent = Agent("shop", model="openai:gpt-6.1-terra", tools=[tool(replay="safe")(order)])
+    if library == "pydantic-ai":
+        agent = pydantic_ai.Agent("openai:gpt-6.1-terra", name="shop", tools=[order])
+    provider.say(Answer("Hi."))
+    for recorded in (False, True):
+        agentbook.record(tmp_path / "answers.jsonl", recorded=recorded)
+        assert book.start(agent, "Hello.").wait() == "Hi."
+    assert len(provider.asked) == 1
 
 
 def test_a_missing_or_corrupt_recording_raises_with_advice(tmp_path, monkeypatch):

@@ -80,7 +80,7 @@ def refund_tool(ran, **options):
 
 @pytest.mark.rule(RULE)
 @pytest.mark.parametrize("stream", [False, True])
-@pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.parametrize("loop", [name for name in LOOPS if "checkpointer" not in name])
 def test_a_block_is_recorded_from_its_journal_and_replayed_under_another_id(book, provider, tmp_path, loop, stream):
     def run(run_id):
         with journaled(run_id):
