@@ -14,7 +14,7 @@ from agentbook.adapters import as_steps
 from agentbook.adapters.api import AgentSession
 from agentbook.adapters.calls import AdapterCall
 from agentbook.adapters.session import repetitions
-from agentbook.adapters.session.recording import BlockRecording
+from agentbook.adapters.session.recording import BlockRecording, SessionRecording
 from agentbook.adapters.session.requests import ModelRequests
 from agentbook.adapters.session.state import SessionState
 from agentbook.adapters.session.steps import SessionSteps
@@ -50,9 +50,9 @@ class EditableSession(AgentSession):
     _recording_class = BlockRecording
 
     @property
-    def recording(self) -> BlockRecording:
+    def recording(self) -> SessionRecording:
         """Connects the loop's HTTP requests with `agentbook.record`."""
-        return cast("BlockRecording", self._recording)
+        return self._recording
 
     def earlier_executions(self) -> EarlierExecutions:
         """Return a new account of the recorded calls, for one execution of the loop."""

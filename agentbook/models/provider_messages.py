@@ -187,7 +187,7 @@ def _part(kept: dict[str, JsonValue], message: AssistantMessage) -> dict[str, Js
             "args": cast("JsonValue", call.args),
             "tool_call_id": call.tool_call_id,
         }
-        return {**{name: value for name, value in kept.items() if name != CALL}, **named}
+        return {**named, **{name: value for name, value in kept.items() if name != CALL}}
     return kept
 
 
@@ -340,12 +340,25 @@ def _provider_data(response: ModelResponse) -> ProviderData | None:
 def recordable_request(history: Sequence[ModelMessage], parameters: ModelRequestParameters) -> ModelRequest:
     """Convert a request for a recording. An output schema counts as a tool, in every output mode."""
     request = _request_of(history, parameters)
+    replies = (recordable_message(message) for message in history if isinstance(message, ModelResponse))
+    request.messages[:] = [next(replies) if message.role == "assistant" else message for message in request.messages]
     if parameters.output_object is not None and not parameters.output_tools:
         request.tools.append(ToolSpec("output", "", parameters.output_object.json_schema))
     return request
 
 
 def recordable_message(response: ModelResponse) -> AssistantMessage:
+    """Convert a reply for a recording, with its calls' arguments as the model wrote them. A prompt may quote those."""
+    message = _timeless_message(response)
+    assert message.provider is not None, "it comes from a provider"
+    stored_parts = cast("list[dict[str, JsonValue]]", message.provider.response["parts"])
+    for part, stored in zip(response.parts, stored_parts, strict=True):
+        if isinstance(part, ToolCallPart) and isinstance(part.args, str):
+            stored["args"] = part.args
+    return message
+
+
+def _timeless_message(response: ModelResponse) -> AssistantMessage:
     message = message_of(response)
     assert message.provider is not None, "it comes from a provider"
     del message.provider.response["timestamp"]  # it differs each time in a history that the caller builds
@@ -382,7 +395,7 @@ def _request_of(history: Sequence[ModelMessage], parameters: ModelRequestParamet
 
 def _our_messages(message: ModelMessage, *, is_first: bool) -> Iterator[Message]:
     if isinstance(message, ModelResponse):
-        yield recordable_message(message)
+        yield _timeless_message(message)
         return
     for part in message.parts:
         match part:

@@ -41,6 +41,7 @@ class SessionRecording:
         self._steps = steps
         self._latest_request: Callable[[], ModelRequest | None] = lambda: None
         self._replies = -1
+        self._numbers: defaultdict[str, set[int]] = defaultdict(set)
 
     @property
     def run(self) -> str:
@@ -75,21 +76,6 @@ class SessionRecording:
         sent = sent.model_copy(update={"removed_replies": self._replies - sent.replies})
         report_reply(self.run, self._steps.redactor, model(), sent, reply())
 
-    async def tool(self, name: str, call: AdapterCall, work: Work) -> AdapterResult:
-        """Make the call of step `name`. `work` takes what the recording's interceptor needs to find that call."""
-        return await work(ToolOrigin(self.run, self._steps.redactor, self._latest_request, call.id))
-
-
-class BlockRecording(SessionRecording):
-    """The recording of a loop of which only the HTTP requests and the tool calls are visible.
-
-    A request shows a tool's result only as the loop has formatted it, so the results have lines of their own.
-    """
-
-    def __init__(self, steps: SessionSteps) -> None:
-        super().__init__(steps)
-        self._numbers: defaultdict[str, set[int]] = defaultdict(set)
-
     @property
     def is_active(self) -> bool:
         return is_recording() or is_replaying()
@@ -115,11 +101,20 @@ class BlockRecording(SessionRecording):
         return cast("Json", self._steps.redactor.value(codec.encode(fields)))
 
     async def tool(self, name: str, call: AdapterCall, work: Work) -> AdapterResult:
+        """Make the call of step `name`. `work` takes what the recording's interceptor needs to find that call."""
+        if call.starts_from is not None:  # it changes its library's state, such as a plan, which no request shows
+            return await self._tool_with_line(name, call, work)
+        return await work(ToolOrigin(self.run, self._steps.redactor, self._latest_request, call.id))
+
+    async def _tool_with_line(self, name: str, call: AdapterCall, work: Work) -> AdapterResult:
         if not self.is_active:
             return await work(None)
         # No model reads what the loop's own code calls, such as a login, so that is not committed unasked.
         is_kept = not isinstance(call.position, str) or call.name in current_answering().tools
-        with self.call(lambda: {"tool": call.name, "input": as_json(call.input), "id": call.id}) as recorded:
+        described: dict[str, object] = {"tool": call.name, "input": as_json(call.input), "id": call.id}
+        if call.starts_from is not None and not call.policy.state:
+            described["starts_from"] = call.starts_from
+        with self.call(described.copy) as recorded:
             try:
                 result = await work(recorded.identity)
             except NotStarted:
@@ -134,6 +129,14 @@ class BlockRecording(SessionRecording):
             return result
 
 
+class BlockRecording(SessionRecording):
+    """The recording of a loop of which only the HTTP requests and the tool calls are visible."""
+
+    async def tool(self, name: str, call: AdapterCall, work: Work) -> AdapterResult:
+        """Give each result a line of its own, because a request shows it only as the loop has formatted it."""
+        return await self._tool_with_line(name, call, work)
+
+
 class RecordedCall:
     """One request or tool call of a block.
 
@@ -141,7 +144,7 @@ class RecordedCall:
         is_final: True once it has an outcome that a retry or another poll will not replace.
     """
 
-    def __init__(self, recording: BlockRecording, describe: Callable[[], Mapping[str, object]], number: int) -> None:
+    def __init__(self, recording: SessionRecording, describe: Callable[[], Mapping[str, object]], number: int) -> None:
         self.is_final = False
         self._recording = recording
         self._describe = describe

@@ -205,15 +205,17 @@ def _use_of_outcome(outcome: Any) -> Use:
     result = outcome["result"]
     if "error" in result:
         return Use(error=ToolError(result["error"]["type"], result["error"]["message"]), source=_SOURCE)
-    output = codec.decode(result["output"])
-    if "changes" not in result:
+    payload = cast("dict[str, object]", codec.decode(result))
+    output = payload.pop("output")
+    if not payload:
         return Use(output, source=_SOURCE)
-    # The adapter decodes the values in these changes later, when it restores a tool's context.
-    payload = {"changes": codec.decode(result["changes"]), "is_untrusted": True}
+    payload["is_untrusted"] = True  # the adapter decodes the changes to a tool's context later, when it restores them
     return Use(codec.Encoded(codec.encode({"output": output, "error": None, "payload": payload})), source=_SOURCE)
 
 
 def _uses_state(call: NewCall) -> bool:
+    if isinstance(call.origin, BlockCall) and "starts_from" in call.origin.request:
+        return False  # its library's own state, which the recorded result restores
     if isinstance(call, NewStep) and call.role is not None:
         return call.role.starts_from is not None
     return call.starts_from is not None

@@ -88,17 +88,17 @@ def evaluated(book, agent, **options):
     return book.evaluate(agent, Dataset(name="orders", cases=[Case(name="one", inputs="go")]), name="e", **options)
 
 
-@pytest.mark.parametrize("script", ["delegate dump dump dump", "plan add read"])
-def test_a_recording_has_the_summaries_and_delegated_requests_of_a_finished_run(book, office, monkeypatch, script):
+def test_a_recording_has_the_summaries_and_delegated_requests_of_a_finished_run(book, office, monkeypatch):
+    named = ["refund", "write_plan", "add_task", "read_plan", "update_task_status"]
     monkeypatch.setattr(FunctionModel, "system", "provider")  # a scripted model is not recorded
     file = office.folder / "answers.jsonl"
-    answer = book.start(office.manager(script), "go", run_id="live").wait()
+    answer = book.start(office.manager(WHOLE), "go", run_id="live").wait()
     try:
         record(file)
-        book.start(office.manager(script), "go", run_id="live").wait()
+        book.start(office.manager(WHOLE), "go", run_id="live").wait()
         asked = counts(office)
-        record(file, recorded=True, tools=["refund"] if "delegate" in script else [])
-        assert (book.start(office.manager(script), "go").wait(), counts(office)) == (answer, asked)
+        record(file, recorded=True, tools=named)
+        assert (book.start(office.manager(WHOLE), "go").wait(), counts(office)) == (answer, asked)
     finally:
         record(None)
 

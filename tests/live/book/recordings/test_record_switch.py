@@ -266,7 +266,8 @@ async def test_a_recording_answers_for_the_model_and_named_tools_of_pydantic_ai(
                         found.append((await result.get_output(), result.usage.total_tokens))
                 else:
                     result = await agent.run(prompt, capabilities=[agentbook.Durable()])
-                    found.append((result.output, result.usage.total_tokens))
+                    calls = [call.args for call in result.all_messages()[1].tool_calls]
+                    found.append((result.output, result.usage.total_tokens, calls))
         return found
 
     ran, file = [], tmp_path / "answers.jsonl"
