@@ -132,6 +132,29 @@ def locked(path: Path) -> bool:
     return descriptor is None
 
 
+@contextlib.contextmanager
+def temporary_lock(path: Path) -> Generator[None]:
+    """Wait for a file's `lock`, and remove the file afterwards. Use it for a short write in a folder of the user's."""
+    while True:
+        descriptor = lock(path)
+        if descriptor is None:
+            time.sleep(0.005)
+        elif os.fstat(descriptor).st_nlink:
+            break
+        else:
+            os.close(descriptor)  # its holder has just removed it
+    try:
+        yield
+    finally:
+        if sys.platform == "win32":
+            os.close(descriptor)
+            with contextlib.suppress(OSError):  # the next holder has opened it
+                path.unlink()
+        else:
+            path.unlink(missing_ok=True)
+            os.close(descriptor)
+
+
 def create_private(path: Path) -> int:
     """Open a new file for writing that only this user can read, regardless of the folder's permissions."""
     path.unlink(missing_ok=True)  # A leftover would keep its permissions, and a link would be followed.

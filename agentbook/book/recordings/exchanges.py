@@ -6,12 +6,9 @@ machine-specific, so changing one reply changes one line.
 
 from __future__ import annotations
 
-import os
-import sys
 import threading
-import time
 from collections.abc import Generator, Hashable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, cast
@@ -34,7 +31,6 @@ from agentbook.models.model import BlockCall
 
 VERSION = 1
 _HEADER = "agentbook recording"
-_LOCK_POLL_SECONDS = 0.005
 _writing = threading.Lock()
 
 Json = dict[str, JsonValue]
@@ -116,7 +112,7 @@ class RecordingFile:
     @contextmanager
     def _current(self) -> Generator[None]:
         """Keep other writers away, and read what they have written."""
-        with _writing, _locked(self._path.with_name(f"{self._path.name}.lock")):
+        with _writing, system.temporary_lock(self._path.with_name(f"{self._path.name}.lock")):
             version = self._version
             self._version = None  # after a failed write, the file is read again
             if version != self._stamp():
@@ -130,28 +126,6 @@ class RecordingFile:
             return ()
         found = self._path.stat()
         return found.st_ino, found.st_size, found.st_mtime_ns
-
-
-@contextmanager
-def _locked(path: Path) -> Generator[None]:
-    """Hold a lock file, and remove it afterwards: it is in a folder that the user commits."""
-    while True:
-        descriptor = system.lock(path)
-        if descriptor is None:
-            time.sleep(_LOCK_POLL_SECONDS)
-        elif os.fstat(descriptor).st_nlink:
-            break
-        else:
-            os.close(descriptor)  # its holder has just removed it
-    try:
-        yield
-    finally:
-        if sys.platform != "win32":
-            path.unlink()
-        os.close(descriptor)
-        if sys.platform == "win32":
-            with suppress(OSError):  # the next writer has opened it
-                path.unlink()
 
 
 def is_recording_file(path: Path) -> bool:

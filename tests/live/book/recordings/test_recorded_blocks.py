@@ -417,6 +417,21 @@ def test_a_killed_child_process_and_its_successor_share_one_recording(book, prov
         replay(file, provider)
 
 
+@pytest.mark.slow
+def test_two_workers_write_one_recording_and_replay_it(book, provider, file):
+    agent = FunctionAgent(greet)
+    provider.say(Answer("Hi."))
+    for requests_sent in (20, 0):
+        with (
+            agentbook.open(settings=book.settings, worker=False) as starter,
+            crashlab.holder(agent),
+            crashlab.holder(agent),
+        ):
+            runs = [starter.start(agent, f"I am guest {number}.") for number in range(20)]
+            assert ([run.wait() for run in runs], len(provider.asked)) == (["Hi."] * 20, requests_sent)
+        assert "20 answers" in replay(file, provider)
+
+
 def test_a_replay_needs_no_key_and_leaves_no_placeholder_behind(book, provider, file, monkeypatch):
     provider.say(Answer("Hi."))
     with journaled("live"):
