@@ -207,7 +207,8 @@ UNSENT = {
 def test_forced_recorded_mode_lets_no_request_of_a_block_reach_a_provider(book, provider, client, monkeypatch, way):
     send, reason = UNSENT[way]
     provider.say(Answer("Hi."))
-    provider.routes |= dict.fromkeys(["/v1/batches/batch_1", "/api/embed", "/v1/embeddings", "/v1/organization"], dict)
+    routes = ["/v1/batches/batch_1", "/api/embed", "/v1/embeddings", "/v1/organization"]
+    provider.routes |= dict.fromkeys(routes, lambda _: {})
     monkeypatch.setenv("AGENTBOOK_MODELS", "recorded")
     with pytest.raises((ConfigError, NotRecorded), match=reason), journaled("r", http_clients=[]):
         send(client, provider.url)
@@ -419,9 +420,9 @@ def test_a_killed_child_process_and_its_successor_share_one_recording(book, prov
 
 @pytest.mark.slow
 def test_two_workers_write_one_recording_and_replay_it(book, provider, file):
-    agent = FunctionAgent(greet)
-    provider.say(Answer("Hi."))
-    for requests_sent in (20, 0):
+    agent = FunctionAgent(clerk)
+    provider.say(REFUND, Answer("Hi."))
+    for requests_sent in (40, 0):
         with (
             agentbook.open(settings=book.settings, worker=False) as starter,
             crashlab.holder(agent),
@@ -429,7 +430,7 @@ def test_two_workers_write_one_recording_and_replay_it(book, provider, file):
         ):
             runs = [starter.start(agent, f"I am guest {number}.") for number in range(20)]
             assert ([run.wait() for run in runs], len(provider.asked)) == (["Hi."] * 20, requests_sent)
-        assert "20 answers" in replay(file, provider)
+        assert "40 answers" in replay(file, provider)
 
 
 def test_a_replay_needs_no_key_and_leaves_no_placeholder_behind(book, provider, file, monkeypatch):
