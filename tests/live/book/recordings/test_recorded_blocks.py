@@ -419,7 +419,7 @@ def test_a_killed_child_process_and_its_successor_share_one_recording(book, prov
 
 
 @pytest.mark.slow
-def test_two_workers_write_one_recording_and_replay_it(book, provider, file):
+def test_workers_write_a_recording_and_replay_it(book, provider, file):
     agent = FunctionAgent(clerk)
     provider.say(REFUND, Answer("Hi."))
     for requests_sent in (40, 0):
