@@ -213,7 +213,7 @@ DAMAGES = {
     "another line": (lambda lines: [*lines, b'{"x":1}\n'], JournalError, "neither"),
     "no object": (lambda lines: [*lines, b"[1]\n"], JournalError, "not a JSON object"),
     "another record version": (
-        lambda lines: [line.replace(b'"record":{"v":4', b'"record":{"v":7') for line in lines],
+        lambda lines: [line.replace(b'"record":{"v":5', b'"record":{"v":7') for line in lines],
         FormatVersion,
         "version 7",
     ),
