@@ -202,6 +202,7 @@ EXEMPT = {
     "Quiz": "the tutorial's questions",
     "_finish_card": "shows a `Chat`",
     "_format": "turns what a call displays into a value",
+    "_is_view": "recognizes a card among a cell's outputs",
     "_notebook_bar": "two counts",
     "ipython_display": "shows what its callers pass, and these are listed",
     "display_static": "shows a `BatchCard`",

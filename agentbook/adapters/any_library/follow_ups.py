@@ -18,12 +18,14 @@ class Steps(TypedDict):
 
     Attributes:
         format: the name of the `WireFormat` of `items`.
+        reply: the model's last words, if they are known to be its answer. The function may have added to them.
         items: the replies, tool results and steers, as the answer's last request had them.
         steers: the text of each steer, after the number of replies that preceded it.
         has_tools: whether a request of the answer offered tools.
     """
 
     format: str
+    reply: str
     items: list[Json]
     steers: list[tuple[int, str]]
     has_tools: bool
@@ -34,11 +36,13 @@ class Said(TypedDict):
 
     Attributes:
         text: how the model reads a `content` that is not a string.
+        sent: a format's name, and the message as the library has sent it, perhaps with personal data masked.
     """
 
     role: str
     content: JsonValue
     text: NotRequired[str]
+    sent: NotRequired[tuple[str, Json]]
     steps: NotRequired[Steps]
 
 
@@ -48,14 +52,18 @@ class Conversation:
     Args:
         stored: what `after` has returned; None for the first message.
         is_given: whether the function takes ``history``, and so chooses the answers that the model reads.
+
+    Attributes:
+        is_steerable: False if every message must pass through the function.
     """
 
-    def __init__(self, stored: JsonValue, message: object, *, is_given: bool) -> None:
+    def __init__(self, stored: JsonValue, message: object, *, is_given: bool, is_steerable: bool) -> None:
+        self.is_steerable = is_steerable
         self._said = cast("list[Said]", stored or [])
         self._answers = list(zip(self._said[::2], self._said[1::2], strict=True))
-        self._message = message
+        self._message = _said("user", message)
         self._is_given = is_given
-        self._opening: str | None = None
+        self._openings: dict[bool, str] = {}  # the message in the first request with tools, and without
 
     @property
     def history(self) -> list[Json]:
@@ -71,16 +79,19 @@ class Conversation:
         end = _said(role, content)
         if steps is not None:
             end["steps"] = steps
-        return api.as_json([*self._said, _said("user", self._message), end])
+        return api.as_json([*self._said, self._message, end])
 
     def missing_from(self, places: Places, start: int) -> list[Insertion]:
         """Return what a request lacks of the earlier answers. The replies to the current message begin at `start`."""
-        if not self._answers or places.request.on_server:
-            return []
-        earlier = self._until_message([spoken for spoken in places.spoken if spoken.at < start])
+        earlier = self._until_message(places, start)
         if not earlier:  # another agent's conversation, or one that the library has summarized
             return []
         format_ = places.request.format
+        item = places.request.items[earlier[-1].at]
+        if len(list(format_.messages(item))) == 1:  # without the results of calls
+            self._message["sent"] = format_.name, format_.as_history(item) or item
+        if places.request.on_server:
+            return []
         found = list(self._find_answers(earlier))
         if found or self._is_given or self._is_remembered(earlier):
             ends = [*(at for at, _ in found[1:]), len(earlier) - 1]
@@ -90,14 +101,17 @@ class Conversation:
             return insertions
         return [Insertion(earlier[-1].at, item) for item in self._items(format_)]
 
-    def _until_message(self, spoken: list[Spoken]) -> list[Spoken]:
+    def _until_message(self, places: Places, start: int) -> list[Spoken]:
         """Return a history up to the current message. It is empty if the history does not have that message."""
+        spoken = [each for each in places.spoken if each.at < start]
         users = [at for at, each in enumerate(spoken) if each.role == "user"]
-        if self._opening is None and users:
-            text = api.as_prompt(self._message).strip()
-            is_quoted = any(text in spoken[at].text for at in users)
-            self._opening = text if is_quoted else spoken[users[-1]].text  # the function has rewritten it
-        quoting = [at for at in users if (self._opening or "") in spoken[at].text]
+        if not users:
+            return []
+        text = _text(self._message)
+        if not any(text in spoken[at].text for at in users):
+            text = spoken[users[-1]].text  # the function has rewritten it
+        opening = self._openings.setdefault(bool(places.request.tools), text)
+        quoting = [at for at in users if any(each in spoken[at].text for each in (opening, _text(self._message)))]
         return spoken[: quoting[-1] + 1] if quoting else []
 
     def _find_answers(self, spoken: list[Spoken]) -> Iterator[tuple[int, Steps | None]]:
@@ -112,20 +126,24 @@ class Conversation:
 
     def _is_remembered(self, spoken: list[Spoken]) -> bool:
         """Return True if the library has a memory of its own, from which it has dropped the earlier messages."""
-        answers = {_text(end) for _, end in self._answers}
-        return any(each.role == "assistant" and each.text in answers - {""} for each in spoken)
+        answers = {text for _, end in self._answers for text in (_text(end), _reply(end)) if text}
+        return any(each.role == "assistant" and each.text in answers for each in spoken)
 
     def _items(self, format_: WireFormat) -> Iterator[Json]:
-        for said in self._said:
-            yield from _items_of(said.get("steps"), format_)
-            if _text(said):
-                yield format_.item(said["role"], _text(said))
+        for message, end in self._answers:
+            if "sent" in message and message["sent"][0] == format_.name:
+                yield message["sent"][1]
+            elif _sent_text(message):
+                yield format_.item("user", _sent_text(message))
+            yield from _items_of(end.get("steps"), format_)
+            if _reply(end):
+                yield format_.item(end["role"], _reply(end))
 
 
 def _is_message(spoken: Spoken, following: Spoken, message: Said, end: Said) -> bool:
     if spoken.role != "user":
         return False
-    if spoken.text == _text(message):
+    if spoken.text in (_text(message), _sent_text(message)):
         return True
     # The function may have put the message into a template, or have converted it to text.
     return following.role == "assistant" and (_text(message) in spoken.text or following.text == _text(end))
@@ -173,6 +191,20 @@ def _said(role: str, content: object) -> Said:
     if content is not None and not isinstance(content, str):
         said["text"] = api.as_prompt(content)
     return said
+
+
+def _sent_text(message: Said) -> str:
+    if "sent" not in message:
+        return _text(message)
+    name, item = message["sent"]
+    return "".join(Spoken(0, each).text for each in format_named(name).messages(item))
+
+
+def _reply(end: Said) -> str:
+    """Return what the model reads as the end of an earlier answer."""
+    if end["role"] == "assistant" and "steps" in end and end["steps"]["reply"]:
+        return end["steps"]["reply"]
+    return _text(end)
 
 
 def _text(said: Said) -> str:

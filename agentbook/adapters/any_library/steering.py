@@ -30,6 +30,10 @@ class Steering:
         self._placing = asyncio.Lock()
         self._latest: tuple[LoopTurn, Places] | None = None
 
+    def accepts(self, request: WireRequest) -> bool:
+        """Return True if a steer can be added to a request."""
+        return request.takes_messages and (self._conversation is None or self._conversation.is_steerable)
+
     async def insertions(self, turn: LoopTurn, request: WireRequest, *, offers_tools: bool) -> list[Insertion]:
         """Return what to add to a request. Call it as soon as the turn has started, so that turns keep their order."""
         if not request.takes_messages:
@@ -43,12 +47,12 @@ class Steering:
             return []
         is_newest = turn.number == max(self._turns.by_number)
         async with self._placing:
-            if is_agents and is_newest:
+            if is_agents and is_newest and self.accepts(request):
                 await self._session.inputs(turn.number, "steer")
         earlier: list[Insertion] = []
         if is_agents:
             self._latest = turn, places
-        if is_agents and self._conversation is not None and self._conversation.history:
+        if is_agents and self._conversation is not None:
             earlier = self._conversation.missing_from(places, places.before_replies_of(self._turns_from(1)))
         steers = [
             Insertion(places.before_replies_of(self._turns_from(first)), request.format.item("user", text))
@@ -95,7 +99,12 @@ class Steering:
         if calls:
             items.append(format_.item("user", as_note(calls)))
         kept = [item for item in items if item is not None]
-        return Steps(format=format_.name, items=kept, steers=steers, has_tools=self._has_tools)
+        # Without tools, the last request may as well be a judge's.
+        is_answer = self._has_tools and turn.reply is not None and not turn.calls
+        reply = turn.reply.text if turn.reply and is_answer else None
+        return Steps(
+            format=format_.name, reply=(reply or "").strip(), items=kept, steers=steers, has_tools=self._has_tools
+        )
 
 
 def _calls_with_results(turn: LoopTurn) -> Iterator[Json]:

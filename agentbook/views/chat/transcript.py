@@ -127,11 +127,11 @@ def chat_of(
 
 
 def _takes_steers(history: History) -> bool:
-    """Return False if another library's loop has only made model requests to which no message can be added."""
+    """Return False if another library's loop has only made model requests to which no steer can be added."""
     requests: list[object] = []
     for event in history.events:
         if event.hidden and event.name.rpartition("/")[2].startswith(SENT) and isinstance(event.value, dict):
-            requests.append(event.value.get("takes_messages"))
+            requests.append(event.value.get("takes_steers"))
             if requests[-1] is True:
                 return True
         elif event.of == "model" and not requests:  # an agent whose requests are not journaled at the HTTP client

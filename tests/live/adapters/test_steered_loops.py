@@ -181,6 +181,31 @@ def test_a_follow_up_gets_only_what_the_function_has_not_passed_on(desk, memory)
     assert [text.removeprefix("Customer: ") for text in desk.told[-1]] == [*STEERED, "Done.", "Thanks."]
 
 
+def test_a_follow_up_does_not_reveal_what_the_function_has_kept_from_the_provider(desk):
+    def support(message):
+        _with_requests(f"{setup.url}/v1/chat/completions", {"model": "gpt-5", "messages": [_user("Sum up the rules.")]})
+        return _loop(setup, [_user(message.replace("42", "[ORDER]"))]) + " (order 42)"
+
+    setup = desk.setup()
+    run = desk.start(support)
+    run.wait()
+    run.follow_up("Thanks.")
+    run.wait()
+    assert desk.told[-1] == ["Refund order [ORDER].", *STEERED[1:], "Done.", "Thanks."]
+
+
+def test_without_steering_each_message_passes_through_the_function(desk):
+    def support(message):
+        checked.append(message)
+        return _loop(setup, [_user(message)])
+
+    setup, checked = desk.setup(), []
+    run = desk.start(support, steerable=False)
+    run.wait()
+    box = transcript.build(run.journal(), RunFacts(status="running")).box
+    assert (checked, desk.told[1], box.mode) == ([ASK, HALF], STEERED[:3], "follow_up")
+
+
 def test_a_function_that_takes_the_history_can_leave_it_out(desk):
     setup = desk.setup()
     run = desk.start(lambda message, history: _loop(setup, [_user(message)]))
