@@ -120,7 +120,8 @@ crewai: $(CREWAI)/.installed ## Do the same with CrewAI, and test the core with 
 	  tests/notebook/library_edits.py tests/unit/agents/authoring tests/unit/base/codec tests/live/book/test_run.py
 
 libraries: $(LIBRARIES)/.installed ## Test `journaled` and its pages with LangChain, the Agents SDK, Google ADK, deepagents and the harness.
-	AGENTBOOK_EXHAUSTIVE=1 $(WITH_LIBRARIES) -m pytest --timeout 300 -k 'librar or openai or anthropic or lang or sdk or adk or harness or 07_' $(ARGS) \
+	AGENTBOOK_EXHAUSTIVE=1 $(WITH_LIBRARIES) -m pytest --timeout 300 $(THEIR_WARNINGS) \
+	  -k 'librar or openai or anthropic or lang or sdk or adk or harness or 07_' $(ARGS) \
 	  tests/live/adapters/test_any_library.py tests/live/adapters/with_libraries.py tests/live/adapters/test_conformance.py \
 	  tests/live/adapters/adk_and_deepagents.py tests/live/adapters/with_harness.py tests/live/adapters/test_steered_loops.py \
 	  tests/live/project/test_documented_code.py tests/notebook/recorded_with_libraries.py notebooks/test_examples.py
