@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import functools
 import mimetypes
 import re
@@ -37,7 +38,10 @@ _ALIASES = {
     "audio/x-m4a": "audio/mp4",
     "image/jpg": "image/jpeg",
 }
-_TEXT = re.compile(r"text/.*|application/(.*\+|x-)?(json|xml|yaml|toml)")
+_DOCUMENT = re.compile(
+    r"application/(pdf|rtf|msword|vnd\.(ms-excel|ms-powerpoint|openxmlformats-officedocument\..*|oasis\.opendocument\..*))"
+)
+_TEXT = re.compile(r"text/.*|application/(.*\+|x-)?(json|xml|yaml|toml|javascript|sql|sh|tex|latex)")
 
 
 def type_of_data(data: bytes) -> str | None:
@@ -63,6 +67,36 @@ def registered(media_type: str) -> str:
 
 def is_text(media_type: str) -> bool:
     return _TEXT.fullmatch(media_type) is not None
+
+
+def is_document(media_type: str) -> bool:
+    """Return True for a type that some provider reads as a document. None reads an archive, a database or a program."""
+    return is_text(media_type) or _DOCUMENT.fullmatch(media_type) is not None
+
+
+def decoded_text(data: bytes) -> str | None:
+    """Decode UTF-8, or UTF-16 with a byte order mark. Return None for other data, whose encoding is unknown."""
+    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
+    try:
+        text = data.decode(encoding)
+    except UnicodeDecodeError:
+        return None
+    return None if "\0" in text else text
+
+
+def fault_in(data: bytes, media_type: str) -> str | None:
+    """Return why no model can read a file's content as its type, and what to do about it."""
+    if is_text(media_type):
+        if decoded_text(data) is not None:
+            return None
+        return 'it is not in UTF-8. Pass its text, as in file.data.decode("cp1252"), or save it as UTF-8'
+    if not data:
+        return "it is empty. Create or download it again"
+    is_false_pdf = media_type == "application/pdf" and b"%PDF-" not in data[:1024]  # readers allow a preamble
+    is_false_office_file = media_type.startswith(_OFFICE) and not data.startswith(b"PK")
+    if is_false_pdf or is_false_office_file:
+        return "its content is not of that type. Create or download it again, or correct its extension"
+    return None
 
 
 def described(name: str, media_type: str, size: int | None) -> str:

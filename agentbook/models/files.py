@@ -21,7 +21,7 @@ class File(BaseModel):
     """A PDF, another document, audio or video in a prompt or a tool result.
 
     The journal stores the URL, and a file that is read from disk is embedded in a data URL. A model receives a text
-    file as text, and a picture as an `Image`.
+    file in UTF-8 as text, and a picture as an `Image`.
 
     Attributes:
         url: ``https://…``, a bucket's ``gs://…`` or ``s3://…``, or ``data:application/pdf;base64,…``.
@@ -76,6 +76,15 @@ class File(BaseModel):
         if not self.url.startswith("data:"):
             return None
         return b64decode(self.url.partition(",")[2] + "==")  # the padding may be missing
+
+    @property
+    def fault(self) -> str | None:
+        """Why no model can read the embedded content, if that is so. Raises as `data`.
+
+        :meta private:
+        """
+        data = self.data
+        return None if data is None else media_types.fault_in(data, self.media_type)
 
     def __str__(self) -> str:
         return media_types.described_url(self.url, self.media_type, self.name)

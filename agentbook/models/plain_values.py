@@ -43,6 +43,7 @@ MAX_CELLS = 10_000
 """The limit for a table or array, to protect the context window. The model is told if rows are omitted."""
 
 _OMITTED = "({:,} bytes of binary data omitted)"
+_TEXT_FILE = "File ("
 _IMAGE_TYPES = ("image/png", "image/jpeg", "image/gif", "image/webp")
 _URL_TYPES = {"document-url": "application/pdf", "audio-url": "audio/mpeg", "video-url": "video/mp4"}
 """The kinds of Pydantic AI's file URLs, each with the media type of a URL that reveals none."""
@@ -179,11 +180,25 @@ def readable(value: Any) -> object:
         case tuple() if getattr(value, "_fields", None):
             return _object(zip(cast("Any", value)._fields, value, strict=True))
         case list() | tuple() | deque():
-            return [readable(item) for item in value]
+            return _of_items(value)
         case set() | frozenset():
             return sorted(map(readable, value), key=to_json)
         case _:
             return readable(_simpler(value, library))
+
+
+def _of_items(values: Sequence[object] | deque[object]) -> object:
+    """Convert a sequence. With a text file it is the parts of a message, which are joined and not sent as JSON."""
+    items = [readable(value) for value in values]
+    has_text_file = any(
+        isinstance(item, str) and item.startswith(_TEXT_FILE) and not isinstance(value, str)
+        for value, item in zip(values, items, strict=True)
+    )
+    if not has_text_file:
+        return items
+    attachments: list[Attachment] = []
+    replace_attachments(items, attachments.append)
+    return items if attachments else "\n\n".join(map(as_text, items))
 
 
 def _simpler(value: Any, library: str) -> object:
@@ -308,8 +323,9 @@ def _of_data(data: bytes, declared: str, name: str) -> Attachment | str:
     if not media_type.startswith(("audio/", "video/")):  # a container's signature does not tell these two apart
         media_type = media_types.type_of_data(data) or media_type
     file = File(url=data_url(media_type, data), name=well_formed(name))
-    text = _text_in(data) if media_types.is_text(media_type) or media_type == media_types.UNKNOWN_TYPE else None
-    return file if text is None else f"File ({file}):\n{text}"
+    may_be_text = media_types.is_text(media_type) or media_type == media_types.UNKNOWN_TYPE
+    text = media_types.decoded_text(data) if may_be_text else None
+    return file if text is None else f"{_TEXT_FILE}{file}):\n{text}"
 
 
 def _image(url: str) -> Image | str:
@@ -333,6 +349,9 @@ def check_prompt(prompt: object) -> None:
 
 
 def refusal_of(model: str, file: File) -> str:
+    fault = file.fault
+    if fault:
+        return f"Cannot send a file ({file}) to a model: {fault}."
     return (
         f"{model} cannot read this type of file ({file}). Use a model that can, or convert the file to a PDF or to "
         "text. For a file that a tool should read, pass its path."

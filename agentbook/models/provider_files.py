@@ -14,7 +14,7 @@ from pydantic_ai.messages import DocumentMediaType
 from pydantic_ai.models import Model
 
 from agentbook.base.errors import ModelError
-from agentbook.base.media_types import UNKNOWN_TYPE
+from agentbook.base.media_types import is_document
 from agentbook.models.files import Attachment, File
 from agentbook.models.messages import Message, ModelRequest, ToolMessage, UserMessage
 from agentbook.models.plain_values import files_in, refusal_of, replace_attachments
@@ -30,17 +30,19 @@ _NOT_ABOUT_CONTENT = (401, 402, 403, 404, 429)
 
 
 def accepts(model: Model, file: File) -> bool:
-    """Return False if a model's profile rules a file out. A provider may still reject a file that passes."""
+    """Return False if its content or a model's profile rules a file out. A provider may still reject it otherwise."""
     candidates: list[Model] = getattr(model, "models", [])  # a `FallbackModel` has no profile of its own
     if candidates:
         return any(accepts(candidate, file) for candidate in candidates)
     kind = file.media_type.partition("/")[0]
     if kind not in _FLAGS:
         kind = "document"
-    if file.media_type == UNKNOWN_TYPE or not model.profile.get(_FLAGS[kind], True):
+    if file.fault or not model.profile.get(_FLAGS[kind], True):
         return False
     listed: frozenset[str] | None = model.profile.get(f"supported_{kind}_media_types")
-    return listed is None or listed == _KNOWN_DOCUMENTS or file.media_type in listed
+    if listed is None or listed == _KNOWN_DOCUMENTS:  # the profile says nothing
+        return kind != "document" or is_document(file.media_type)
+    return file.media_type in listed
 
 
 def with_accepted_files(request: ModelRequest, model: Model, name: str) -> ModelRequest:
@@ -51,7 +53,10 @@ def with_accepted_files(request: ModelRequest, model: Model, name: str) -> Model
                 raise ModelError(refusal_of(name, file))
 
     def note(file: File) -> str | None:
-        return None if accepts(model, file) else f"(file not sent, because you cannot read this type: {file})"
+        if accepts(model, file):
+            return None
+        reason = (file.fault or "you cannot read this type").partition(". ")[0]
+        return f"(file not sent, because {reason}: {file})"
 
     return request.model_copy(update={"messages": [_with_notes(message, note) for message in request.messages]})
 

@@ -153,3 +153,29 @@ def test_a_run_with_files_replays_and_is_shown_without_their_content(book, provi
     assert shown[0].count('class="ab-file"') >= 3
     assert not re.search("<b>terms|\u202e", DisplayFormatter().format(run.chat)[0]["text/html"])
     assert str(run.chat).count(", 1.2 kB") == 2
+
+
+LEGACY_CSV = "name\nMüller\n".encode("cp1252")
+
+
+@pytest.mark.parametrize(
+    ("name", "data", "advice"),
+    [
+        ("names.csv", LEGACY_CSV, "not in UTF-8. Pass its text"),
+        ("all.zip", b"PK\3\4\0", "cannot read this type"),
+        ("empty.pdf", b"", "is empty"),
+        ("login.pdf", b"<html>", "not of that type"),
+    ],
+)
+def test_a_file_that_no_model_can_read_is_refused_with_advice(book, provider, tmp_path, name, data, advice):
+    (tmp_path / name).write_bytes(data)
+    with pytest.raises(UsageError, match=advice):
+        book.start(Agent("reader", model=RESPONSES), ["Read.", File.read(tmp_path / name)])
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", slow("utf-8-sig"), slow("utf-16")])
+def test_a_text_file_beside_a_text_is_not_sent_as_json(book, provider, encoding):
+    provider.say(Answer("Read."))
+    file = BinaryContent("name\nMüller".encode(encoding), media_type="text/csv")
+    book.start(Agent("reader", model=CHAT), ["Read.", file]).wait()
+    assert re.fullmatch(r"Read\.\n\nFile .*:\nname\nMüller", provider.asked[0].body["messages"][-1]["content"])
