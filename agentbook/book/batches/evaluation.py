@@ -20,6 +20,7 @@ from pydantic_evals.evaluators import Evaluator, EvaluatorContext, EvaluatorOutp
 from pydantic_evals.otel import SpanTreeRecordingError
 from pydantic_evals.reporting import EvaluationReport, ReportCase, ReportCaseFailure
 
+from agentbook.agents.authoring import Agent
 from agentbook.base.errors import AgentbookError, ConfigError
 from agentbook.base.ids import row_of, text_token
 from agentbook.book.batches.batch import Batch, BatchRow, Saved, Score, digest_of, scores_of
@@ -32,11 +33,6 @@ Once = Callable[..., Awaitable[Any]]
 """`Book.once`."""
 
 _NO_SPANS = "book.evaluate() has no spans. Read the calls with book.get(ctx.attributes['run']).calls()."
-
-_HOW_TO_ALLOW = (
-    "\nAn evaluation approves nothing. To run a tool, declare it with approve=False, as in python_tool(approve=False), "
-    "and name it in live= if it has effects. To replace it, name it in pretend=."
-)
 
 _row: ContextVar[BatchRow] = ContextVar("row")
 
@@ -150,9 +146,10 @@ def _warn_of_failures(batch: Batch, report: EvaluationReport[Any, Any, Any]) -> 
     if report.failures:
         cause = report.failures[0].error_message.removeprefix("CaseNotCompleted: ").partition("\n")[0]
         is_held = cause.startswith("wanted ") and not cause.startswith("wanted to ask")
+        advice = _how_to_allow(batch, cause.removeprefix("wanted ").partition("(")[0]) if is_held else ""
         warn(
             f"The averages omit {len(report.failures)} of {len(batch.rows)} cases, which failed. See report.failures. "
-            f"The first: {cause:.200}{_HOW_TO_ALLOW if is_held else ''}"
+            f"The first: {cause:.200}{advice}"
         )
     unjudged = [case for case in report.cases if case.evaluator_failures]
     if unjudged:
@@ -161,6 +158,17 @@ def _warn_of_failures(batch: Batch, report: EvaluationReport[Any, Any, Any]) -> 
             f"An evaluator failed on {len(unjudged)} of {len(report.cases)} cases, and the averages leave out those "
             f"judgements. The first was {first.name}: {first.error_message:.200}"
         )
+
+
+def _how_to_allow(batch: Batch, name: str) -> str:
+    """Say how a held tool can run. One that is held although `live` names it has asked for an approval."""
+    replace_it = f"To replace it, pass pretend={{{name!r}: …}}."
+    tools = batch.what.tools if isinstance(batch.what, Agent) else ()
+    runs_code = any(tool.name == name and tool.runs_code for tool in tools)
+    if runs_code or (batch.fork is not None and name in batch.fork.live):
+        declaration = "python_tool(approve=False)" if runs_code else "approve=False"
+        return f"\nAn evaluation approves nothing. To run {name}, declare it with {declaration}. {replace_it}"
+    return f"\nAn evaluation holds each call that may have an effect. To run it, pass live=[{name!r}]. {replace_it}"
 
 
 def _scores_of(case: ReportCase | ReportCaseFailure) -> list[Score]:

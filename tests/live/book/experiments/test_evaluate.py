@@ -177,3 +177,12 @@ def test_a_killed_evaluation_reports_each_case_once_and_repeats_only_the_request
     assert unchanged == whole
     assert last[whole["requests"] :] == ["judge 1"]
     assert [name for name, passed in changed["passed"] if not passed] == ["order 1"]
+
+
+async def test_the_advice_for_a_held_tool_names_what_holds_it(book):
+    with pytest.warns(AgentbookWarning, match=r"live=\['refund'\]") as warned:
+        await book.aevaluate(theirs(), dataset_of("Refund it."), name="unlisted")
+    assert "approve=" not in str(warned[0].message)
+    asking = Agent("asking", model=ours().model, tools=[tool(replay="safe", approve=True)(refund)])
+    with pytest.warns(AgentbookWarning, match="declare it with approve=False"):
+        await book.aevaluate(asking, dataset_of("Refund it."), name="asking", live=["refund"])
