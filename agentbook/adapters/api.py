@@ -103,12 +103,11 @@ from agentbook.durable.journal.redaction import LocalRedactor
 from agentbook.durable.runs.snapshots import BATCH_LABEL
 from agentbook.models import Model, ModelReply, ModelRequest, Sent
 from agentbook.models.api_keys import redact_environment
-from agentbook.models.chat_completions import FAILED_FINISH_REASONS, StreamedCall, StreamedCalls
+from agentbook.models.chat_completions import StreamedCall, StreamedCalls, failure_in
 from agentbook.models.model import RECORDED, is_recording, is_replaying
 from agentbook.models.plain_values import as_json, as_prompt
 
 __all__ = [
-    "FAILED_FINISH_REASONS",
     "RECORDED",
     "AdapterCall",
     "AdapterReply",
@@ -151,6 +150,7 @@ __all__ = [
     "detached_context",
     "digest",
     "entering_other_run",
+    "failure_in",
     "first_difference",
     "is_recording",
     "is_replayed_code",

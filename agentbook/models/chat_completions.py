@@ -1,9 +1,12 @@
 """Where other servers depart from OpenAI's Chat Completions: in streamed calls, and in reporting a failure. Pure."""
 
+# pyright: basic
+
 from __future__ import annotations
 
 import json
 from dataclasses import dataclass
+from typing import Any
 
 FAILED_FINISH_REASONS = frozenset(
     {
@@ -20,6 +23,28 @@ FAILED_FINISH_REASONS = frozenset(
     }
 )
 """The finish reasons, in lower case, of a reply that has failed. A token limit or a content filter is no failure."""
+
+
+def failure_in(reply: Any) -> str | None:
+    """Return the failure that a reply or an event reports about itself, in any format, although its status is 200."""
+    parts = [reply, reply.get("response")]
+    for name in ("choices", "candidates"):
+        if isinstance(reply.get(name), list):
+            parts += reply[name]
+    for part in parts:
+        if not isinstance(part, dict):
+            continue
+        error = part.get("error")
+        if isinstance(error, dict) and not any(error.values()):  # some servers fill every field of their schema
+            error = None
+        if error:
+            return json.dumps(error, ensure_ascii=False)
+        if "error" in (part.get("type"), part.get("object")) or part.get("status") == "failed":
+            return str(part.get("message") or "no reason was given")
+        reason = str(part.get("finish_reason") or part.get("finishReason"))
+        if reason.lower() in FAILED_FINISH_REASONS:
+            return f"its finish reason is {reason}"
+    return None
 
 
 @dataclass

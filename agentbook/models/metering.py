@@ -1,7 +1,8 @@
 """Prices a response of Pydantic AI from the reply that the provider sent.
 
 The library drops a part of the bill: a router's cost unless the model is an ``openrouter:`` one, and the name of an
-advisor's model. So a hook on its HTTP client keeps a copy of the reply. The hook ignores all other requests.
+advisor's model. It also drops some errors in a reply with the status 200.
+So a hook on its HTTP client keeps a copy of the reply. The hook ignores all other requests.
 """
 
 # pyright: basic
@@ -19,12 +20,13 @@ from pydantic_ai.messages import ModelResponse
 from pydantic_ai.models import Model
 
 from agentbook.base.prices import usage_of_reply
+from agentbook.models.chat_completions import failure_in
 
 _listening: ContextVar[Meter | None] = ContextVar("meter", default=None)
 
 
 class Meter:
-    """Reads the bill of one request to a model. Without a client of OpenAI's or Anthropic's kind, it does nothing."""
+    """Reads the bill of one request to a model. It needs a client of OpenAI's, Anthropic's or Google's kind."""
 
     def __init__(self, model: Model) -> None:
         self._model_name = model.model_name
@@ -69,6 +71,16 @@ class Meter:
             response.usage.cost = Decimal(str(usage["cost"]))
         return response
 
+    def failure_of(self, response: ModelResponse) -> str | None:
+        """Return the failure that the reply of a complete response reports, and that the library has dropped."""
+        if not self._replies:
+            return None
+        _, body = self._replies[-1]
+        id_ = response.provider_response_id
+        if response.parts and not (id_ and id_.encode() in body):  # a fallback without the hook has answered
+            return None
+        return next(filter(None, map(failure_in, _parts_of(body))), None)
+
 
 async def _keep_copy(reply: Any) -> None:
     meter = _listening.get()
@@ -80,6 +92,7 @@ def _http_clients(model: Model) -> Iterator[Any]:
     for fallback in getattr(model, "models", ()):
         yield from _http_clients(fallback)
     client = getattr(model.provider, "client", None)
+    client = getattr(client, "_api_client", client)  # Google's client has no public accessor
     for value in getattr(client, "__dict__", {}).values():
         if hasattr(value, "event_hooks") and hasattr(value, "aclose"):
             yield value

@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary, finalize
 from pydantic_ai import direct
 from pydantic_ai import exceptions as ai_errors
 from pydantic_ai.exceptions import UserError
+from pydantic_ai.messages import ModelResponse
 from pydantic_ai.models import Model, infer_model
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.providers import Provider, infer_provider
@@ -150,7 +151,7 @@ class Client:
                         model_settings=self._settings,
                         model_request_parameters=parameters_of(request),
                     )
-            yield reply_of(meter.priced(response), self.name)
+            yield self._reply_of(response, meter)
 
     async def _stream(self, request: ModelRequest) -> AsyncGenerator[str | ModelReply, None]:
         with failures(self.name, self.secrets):
@@ -171,7 +172,15 @@ class Client:
                     if text:
                         yield text
                 response = calls.separated(answer.get())
-            yield reply_of(meter.priced(response), self.name)
+            yield self._reply_of(response, meter)
+
+    def _reply_of(self, response: ModelResponse, meter: Meter) -> ModelReply:
+        reply = reply_of(meter.priced(response), self.name)
+        failure = meter.failure_of(response)
+        if failure:
+            message = without_keys(failure, self.secrets)[:_MAX_MESSAGE_CHARS]
+            raise ModelError(f"{self.name} reported an error in its reply: {message}", retriable=True)
+        return reply
 
     def _loop_connections(self) -> Connections:
         """Return the model's connections for the running event loop. They cannot be shared between loops."""

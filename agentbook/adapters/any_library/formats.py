@@ -17,7 +17,7 @@ from typing import Any
 
 from pydantic.alias_generators import to_snake
 
-from agentbook.adapters.api import FAILED_FINISH_REASONS, StreamedCall, StreamedCalls
+from agentbook.adapters.api import StreamedCall, StreamedCalls, failure_in
 
 Json = dict[str, Any]
 ProviderTool = tuple[str, object]
@@ -551,24 +551,6 @@ _FORMATS = (
 def format_at(path: str) -> WireFormat | None:
     """Return the format of the API at a URL's path."""
     return next((format_ for format_ in _FORMATS if re.search(f"({format_.path})$", path)), None)
-
-
-def failure_in(reply: Json) -> str | None:
-    """Return the failure that a reply or an event reports about itself, in any format, although its status is 200."""
-    for part in (reply, reply.get("response"), *_as_list(reply.get("choices")), *_as_list(reply.get("candidates"))):
-        if not isinstance(part, dict):
-            continue
-        error = part.get("error")
-        if isinstance(error, dict) and not any(error.values()):  # some servers fill every field of their schema
-            error = None
-        if error:
-            return json.dumps(error, ensure_ascii=False)
-        if "error" in (part.get("type"), part.get("object")) or part.get("status") == "failed":
-            return str(part.get("message") or "no reason was given")
-        reason = str(part.get("finish_reason") or part.get("finishReason"))
-        if reason.lower() in FAILED_FINISH_REASONS:
-            return f"its finish reason is {reason}"
-    return None
 
 
 def format_named(name: str) -> WireFormat:

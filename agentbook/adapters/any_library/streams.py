@@ -14,7 +14,8 @@ from contextlib import suppress
 from itertools import groupby
 from typing import Any, NamedTuple
 
-from agentbook.adapters.any_library.formats import EVENT_STREAM, UNREADABLE, Json, ProviderTool, WireFormat, failure_in
+from agentbook.adapters.any_library.formats import EVENT_STREAM, UNREADABLE, Json, ProviderTool, WireFormat
+from agentbook.adapters.api import failure_in
 
 Redact = Callable[[str], str]
 

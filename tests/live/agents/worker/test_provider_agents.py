@@ -32,6 +32,7 @@ from agentbook import (
     tool,
 )
 from agentbook.base.errors import MissingExtra
+from agentbook.models import UserMessage
 from agentbook.testing import assert_replays
 
 CHAT, ANTHROPIC, GOOGLE = "openai-chat:some-local-model", "anthropic:claude-sonnet-5-5", "google:gemini-3.8-flash"
@@ -224,3 +225,21 @@ def test_halves_of_a_character_that_a_model_streams_are_joined(book):
                 yield half
 
     assert book.start(Agent("clerk", model=Smiles()), "hi").wait() == "😀\ufffd"
+
+
+ERROR = {"error": {"code": 503, "message": f"upstream failed for {KEY}"}}
+HALF = {"index": 0, "finish_reason": "stop", "message": {"role": "assistant", "content": "Half"}}
+COMPLETION = {"id": "c1", "object": "chat.completion", "created": 1, "model": "m", "choices": [HALF | ERROR]}
+
+
+@pytest.mark.parametrize(
+    ("name", "path", "body"),
+    [(CHAT, "/v1/chat/completions", COMPLETION), (GOOGLE, "/v1beta/models/gemini-3.8-flash:generateContent", ERROR)],
+    ids=["chat", "google"],
+)
+def test_a_reply_with_an_error_and_the_status_200_is_a_retriable_failure(provider, name, path, body):
+    provider.routes[path] = lambda _: body
+    model = ProviderModel(name)
+    with pytest.raises(agentbook.ModelError, match="upstream failed") as failed:
+        asyncio.run(model.respond(agentbook.ModelRequest(system="", messages=[UserMessage(content="Hi.")], tools=[])))
+    assert (failed.value.retriable, KEY in str(failed.value)) == (True, False)
