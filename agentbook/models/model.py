@@ -227,7 +227,8 @@ class BlockCall(NamedTuple):
     number: int
 
 
-def _is_forced() -> bool:
+def is_forced() -> bool:
+    """Return True if the environment allows only recordings, as under ``pytest --agentbook``."""
     return bool(os.environ.get(FORCED, "").strip())
 
 
@@ -239,13 +240,13 @@ def _no_recording(what: object) -> ConfigError:
 
 
 def _live_model(model: Model) -> Model:
-    if _is_forced() and isinstance(model, RemoteModel):
+    if is_forced() and isinstance(model, RemoteModel):
         raise _no_recording(model.name)
     return model
 
 
 def _live_outcome(call: BlockCall) -> None:
-    if _is_forced():
+    if is_forced():
         raise _no_recording(call.request.get("model") or call.request["route"])
 
 
@@ -310,7 +311,7 @@ def is_recording() -> bool:
 
 def is_replaying() -> bool:
     """Return True if only a recording may answer a request to a provider."""
-    return _answering.outcome_of is not _live_outcome or _is_forced()
+    return _answering.outcome_of is not _live_outcome or is_forced()
 
 
 def answering(model: Model) -> Model:

@@ -33,7 +33,7 @@ from agentbook.book.commands.typed_answers import json_or_text
 from agentbook.book.forks import forking
 from agentbook.book.forks.compare import compare_named
 from agentbook.book.listings import DEFAULT_LIMIT
-from agentbook.book.recordings.recording import Models
+from agentbook.book.recordings.recording import Models, select_recording
 from agentbook.book.run import execute, snapshot_of
 from agentbook.book.runtime.notebook_origin import here, own_name, whose
 from agentbook.book.tries import CurrentCode
@@ -464,7 +464,7 @@ class BookMagics(AgentbookMagics):
         args = _book_arguments(line)
         match args.action:
             case "record":
-                return agentbook.record(args.url, recorded=args.recorded, tools=args.tools)
+                return select_recording(args.url, recorded=args.recorded, tools=args.tools, in_magic=True)
             case "connect":
                 return agentbook.open(args.url)
             case "up":

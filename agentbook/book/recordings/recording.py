@@ -74,6 +74,13 @@ def record(path: str | PathLike[str] | None, *, recorded: bool = False, tools: I
         >>> agentbook.record("answers.jsonl", recorded=True)
         models: recorded · 2 answers from answers.jsonl, no key and no network
     """
+    return select_recording(path, recorded=recorded, tools=tools, in_magic=False)
+
+
+def select_recording(
+    path: str | PathLike[str] | None, *, recorded: bool, tools: Iterable[str], in_magic: bool
+) -> Models:
+    """Implement `record` and ``%agentbook record``, whose errors name different options."""
     forced = os.environ.get(FORCED, "").strip()
     if forced not in ("", "recorded"):
         raise ConfigError(f"Invalid {FORCED}={forced!r}: expected 'recorded' or an empty value.")
@@ -89,7 +96,7 @@ def record(path: str | PathLike[str] | None, *, recorded: bool = False, tools: I
         tools = [tools]
     names = frozenset(tools)
     if recorded or forced:
-        mode = _recorded(file, names)
+        mode = _recorded(file, names, _how_to_record(file, recorded=recorded, forced=bool(forced), in_magic=in_magic))
         environment.fill()
     else:
         mode = _live(file.absolute(), names)
@@ -108,12 +115,22 @@ class Models:
         return f"models: {self.description}"
 
 
-def _recorded(file: Path, tools: frozenset[str]) -> Answering:
+def _how_to_record(file: Path, *, recorded: bool, forced: bool, in_magic: bool) -> str:
+    """Say how to switch off whatever has switched the replay on, as an imperative clause."""
+    ways: list[str] = []
+    if recorded and in_magic:
+        ways.append(f"%agentbook record {file.name} without `--recorded`")
+    elif recorded:
+        ways.append(f"agentbook.record({file.name!r}) without `recorded`")
+    if forced:
+        ways.append(f"with your keys, not under `pytest --agentbook` or {FORCED}=recorded. Then commit {file.name}")
+    return f"run it once with the live model: {', and '.join(ways)}"
+
+
+def _recorded(file: Path, tools: frozenset[str], how_to_record: str) -> Answering:
     if not file.exists():
-        raise ConfigError(
-            f"There is no recording {file}. Create it by running once with the live model, without `recorded`."
-        )
-    advice = f"To record again, run it once with the live model: agentbook.record({file.name!r}) without `recorded`."
+        raise ConfigError(f"There is no recording {file}. To create it, {how_to_record}.")
+    advice = f"To record again, {how_to_record}."
     found = read(file)
     replies = Replies([exchange for exchange in found if isinstance(exchange, Exchange)], file.name, advice)
     outcomes = BlockOutcomes([exchange for exchange in found if isinstance(exchange, BlockExchange)], file.name, advice)

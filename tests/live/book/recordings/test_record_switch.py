@@ -9,6 +9,7 @@ from datetime import date
 import nbformat
 import pydantic_ai
 import pytest
+from IPython.core.error import UsageError as MagicError
 from providers.script import Answer, Call
 from providers.server import ModelServer
 from pydantic import BaseModel
@@ -19,6 +20,7 @@ import agentbook
 from agentbook import Agent, ModelReply, RecordedModel, ScriptedModel, ToolCall, crashlab, tool
 from agentbook.base.errors import ConfigError, JournalError, NotRecorded, RunHalted, SagaAborted
 from agentbook.history.previews import PreviewSender
+from agentbook.notebook.magics import BookMagics
 from agentbook.testing import assert_replays
 
 pytestmark = pytest.mark.usefixtures("live_afterwards")
@@ -336,3 +338,20 @@ async def test_where_only_recordings_may_answer_an_agent_of_pydantic_ai_asks_no_
         await their_agent([]).run("Refund.", capabilities=[agentbook.Durable("live")])
     assert provider.asked == []
     assert (await pydantic_ai.Agent("test").run("Hi.", capabilities=[agentbook.Durable("scripted")])).output
+
+
+def test_a_miss_in_a_forced_replay_advises_neither_an_option_nor_a_resume(book, provider, tmp_path, monkeypatch):
+    file = tmp_path / "answers.jsonl"
+    provider.say(Answer("Nobody."))
+    agentbook.record(file)
+    asked(book, "live")
+    monkeypatch.setenv("AGENTBOOK_MODELS", "recorded")
+    agentbook.record(file)
+    with pytest.raises(agentbook.RunHalted, match=r"(?s)under `pytest --agentbook`.* answers\.jsonl\.$") as halted:
+        book.start(Agent("other", model="openai-chat:some-model"), "Who else?").wait(DEADLINE)
+    assert "without `recorded`" not in str(halted.value)
+
+
+def test_the_advice_for_a_replay_of_the_magic_names_its_option(tmp_path):
+    with pytest.raises(MagicError, match=r"%agentbook record none\.jsonl without `--recorded`"):
+        BookMagics().agentbook(f"record {tmp_path / 'none.jsonl'} --recorded")
