@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 
 from agentbook.adapters import as_steps
 from agentbook.adapters.api import AgentSession
-from agentbook.adapters.calls import AdapterCall
+from agentbook.adapters.calls import AdapterCall, AdapterResult
 from agentbook.adapters.session import repetitions
 from agentbook.adapters.session.recording import BlockRecording, SessionRecording
 from agentbook.adapters.session.requests import ModelRequests
@@ -28,8 +28,9 @@ from agentbook.durable.calls.earlier_effects import EarlierEffect, EffectDecisio
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.calls.step_roles import WithRole
 from agentbook.durable.journal import block_steps
-from agentbook.durable.journal.approval_requests import approval_id, key_of_approval
+from agentbook.durable.journal.approval_requests import approval_id, call_text, key_of_approval
 from agentbook.durable.journal.records import ADAPTER, Role
+from agentbook.durable.journal.repeated_calls import UNSEEN
 from agentbook.history.model_requests import RequestLog
 
 __all__ = ["EarlierExecutions", "EditableSession", "EffectDecision"]
@@ -344,6 +345,26 @@ class EarlierExecutions:
         for step in steps:
             self.unmatched.pop(step, None)
             await self._session.skip(step)
+
+    async def abandon(self) -> list[tuple[str, AdapterResult | None]]:
+        """End the invocation without its loop. Return the text and the result of each call that may have happened.
+
+        The loop's own memory may lack these calls, so a later call of the same unsafe tool needs an approval.
+        """
+        calls: list[tuple[str, AdapterResult | None]] = []
+        for name, step in list(self._run.facts.steps.items()):
+            role = step.first_record.role
+            if not (self._names.owns(name) and role and role.kind == "tool" and step.may_have_started):
+                continue
+            result = None if step.value is None else as_steps.loaded_result(codec.decode(step.value.value))
+            if step.marker is None:  # only an unsafe call has its arguments recorded
+                calls.append((role.name, result))
+                continue
+            calls.append((call_text(role.name, step.marker.input), result))
+            if name + UNSEEN not in self._run.facts.steps:
+                await self._steps.perform(name + UNSEEN, as_steps.constant(None))
+        await self._session.skip()
+        return calls
 
     def is_unused(self, turn: int) -> bool:
         """Return True if a turn's reply belongs to another version than the one that ran last."""

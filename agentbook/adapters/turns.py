@@ -70,7 +70,12 @@ class SessionAgent(WrappedAgent):
     """The base class of wrappers that let a book start another library's agent, and a worker run it.
 
     A subclass implements `answer`, and describes its agent by `returns`, `model_name` and `made_of`.
+
+    Attributes:
+        drops_failed_message: True if `answer` leaves out a message that is stopped after an error. Halts then say so.
     """
+
+    drops_failed_message = False
 
     def __init__(
         self,
@@ -132,10 +137,12 @@ class SessionAgent(WrappedAgent):
         messages: list[object] = []
         if state is not None:
             history = state["history"]
-            messages = [message.content for message in await inputs.opening()]
+            is_given_up = turn.task.stop is not None and turn.task.stop.after_error  # queued messages are answered next
+            messages = [message.content for message in await inputs.opening(adds_queued=not is_given_up)]
             if not messages:  # they were withdrawn
                 await _end_turn(turn, inputs, codec.decode(state["answer"], self.returns))
                 return
+        turn.state.may_drop_message = self.drops_failed_message and turn.task.snapshot.stoppable
         limit = (turn.task.snapshot.step.loop or LoopBounds()).max_iterations  # an operator may have raised it
         try:
             with run.code(), self._state_scope(turn.run):

@@ -30,6 +30,11 @@ def how_to_resume(run: str, *, in_notebook: bool) -> str:
     return f"{resume}, or rerun its script with the same run_id"
 
 
+def how_to_drop_message(run: str) -> str:
+    """Say on a line of its own how a conversation continues if its code rejects a message."""
+    return f"\nOr continue the conversation without this message: {handle_code(run)}.stop()"
+
+
 def halt_message(run: str, cause: str) -> str:
     """Lay out a cause that ends with its advice. The middle of a long error message is left out."""
     lines = f"Run {run} is halted: {cause}".split("\n")

@@ -322,6 +322,7 @@ for (const [ask, label, type] of [
   [approval("a"), "Approve", "approve"],
   [{ ...halt, kind: "question", choices: [["yes", "true"]] }, "yes", "answer"],
   [{ ...halt, kind: "error" }, "Resume with the current code", "resume"],
+  [{ ...halt, kind: "error", choices: [["Continue without this message", "stop"]] }, "Continue without this message", "stop"],
 ]) {
   test(`a card that has just appeared takes no click, and none takes a double click: ${type}`, () => {
     const wait = timers();

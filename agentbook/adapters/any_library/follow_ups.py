@@ -81,6 +81,20 @@ class Conversation:
             end["steps"] = steps
         return api.as_json([*self._said, self._message, end])
 
+    def without_message(self, calls: Sequence[tuple[str, api.AdapterResult | None]]) -> JsonValue:
+        """Return what is stored if the message is given up. A guardrail may have refused it, so only its calls stay."""
+        if not calls:
+            return api.as_json(self._said)
+        lines = ["Do not continue that answer. Before it failed:"]
+        for call, result in calls:
+            if result is None:
+                lines.append(f"You called {call}, which returned no result, but may have taken effect.")
+            else:
+                output = result.output if result.error is None else str(result.error)
+                lines.append(f"You called {call}, which returned: {api.as_prompt(output)}")
+        removed = _said("user", "(I have taken back a message, because its answer failed.)")
+        return api.as_json([*self._said, removed, _said("user", "\n".join(lines))])
+
     def missing_from(self, places: Places, start: int) -> list[Insertion]:
         """Return what a request lacks of the earlier answers. The replies to the current message begin at `start`."""
         earlier = self._until_message(places, start)

@@ -21,17 +21,19 @@ from agentbook.base.errors import (
     JournalFull,
     JournalUnavailable,
     ModelError,
+    NotRecorded,
     Paused,
     RunEnded,
     Signal,
     UsageError,
 )
-from agentbook.base.halt_messages import DETAIL, handle_code, how_to_resume
+from agentbook.base.halt_messages import DETAIL, handle_code, how_to_drop_message, how_to_resume
 from agentbook.durable.calls.holds import halt_for_other_run
 from agentbook.durable.calls.replay.code_tasks import is_cancelled
 from agentbook.durable.journal.error_locations import place_in_user_code
 from agentbook.durable.journal.tool_results import as_written, error_info
 from agentbook.durable.runs.snapshots import BATCH_LABEL, CODE_LABEL, RunSnapshot
+from agentbook.models.model import is_forced
 
 log = logging.getLogger(__name__)
 
@@ -118,6 +120,9 @@ async def _end(turn: Turn, error: BaseException) -> None:
     cause = f"{info.type}: {info.message}".removesuffix(": ")
     if where:
         cause += f"{DETAIL}raised at {where}"
+    if isinstance(error, NotRecorded) and is_forced():  # it has its own advice, and no test resumes a run
+        await turn.halt(error, cause, info)
+        return
     advice = advice or await _how_to_fix(turn, where or "")
     await turn.halt(error, f"{cause}\n{advice}", info)
 
@@ -134,12 +139,15 @@ async def _how_to_fix(turn: Turn, where: str) -> str:
     is_agent_in_cell = turn.task.snapshot.what == "agent" and where.startswith("cell [")
     again = " (also rerun the cell with `Agent(…)`)" if is_agent_in_cell else ""
     note = "Completed calls are not repeated."
-    if turn.claim.id is not None:
+    other_way = ""
+    if turn.state.may_drop_message and turn.root.run == turn.run:
+        other_way = how_to_drop_message(turn.run)
+    elif turn.claim.id is not None:
         journal = await turn.journal()
         unread = journal.writer.fold.unread_inputs()
         if unread:
             note = f"If the message is the cause: {handle_code(turn.run)}.withdraw({unread[-1]!r})"
-    return f"Fix the error{again}. {note}\nThen {how_to_restart(turn.root)}."
+    return f"Fix the error{again}. {note}\nThen {how_to_restart(turn.root)}.{other_way}"
 
 
 def how_to_restart(root: RunSnapshot, ordinary: str = "") -> str:

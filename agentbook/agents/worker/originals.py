@@ -91,6 +91,7 @@ class OriginalStop(BaseModel):
     by: str | None
     text: str
     replied: bool
+    after_error: bool
 
 
 class Original(BaseModel):
@@ -252,7 +253,9 @@ def _stops_before(point: Call, records: Sequence[Stopped], usable: Sequence[Call
         turn = (stop.run, stop.iteration)
         if stop.seq < point.events[0].seq and turn not in turns_of_point:
             place = f"{journal_of(stop.run)}{stop.iteration}"
-            stops[place] = OriginalStop(by=stop.by, text=stop.text, replied=turn in replied)
+            stops[place] = OriginalStop(
+                by=stop.by, text=stop.text, replied=turn in replied, after_error=stop.after_error
+            )
     return stops
 
 

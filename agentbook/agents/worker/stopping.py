@@ -37,10 +37,10 @@ async def record_stop(turn: Turn, stop: StopRequest | None = None) -> Stopped:
         before = original_stop(await turn.journal())
         if before is None:
             return Stopped()
-        return await writer.append(Stopped(by=before.by, text=before.text))
+        return await writer.append(Stopped(by=before.by, text=before.text, after_error=before.after_error))
     text = turn.previews.unrecorded_text()
     await turn.record_known(by_stop=True)
-    return await writer.append(Stopped(by=stop.by, text=text))
+    return await writer.append(Stopped(by=stop.by, text=text, after_error=stop.after_error))
 
 
 async def end_stopped(turn: Turn) -> None:

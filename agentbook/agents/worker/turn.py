@@ -66,14 +66,16 @@ class TurnState:
     Attributes:
         serialized: The checkpoint. User code receives only decoded copies.
         answered: True if the turn gives a final answer.
+        may_drop_message: True if a stop after an error leaves the turn's message out of the conversation.
         unknown_below: The names of sub-agents' calls with an unknown outcome, which that answer reports.
     """
 
-    __slots__ = ("answered", "serialized", "unknown_below")
+    __slots__ = ("answered", "may_drop_message", "serialized", "unknown_below")
 
     def __init__(self, serialized: JsonValue) -> None:
         self.serialized = serialized
         self.answered = False
+        self.may_drop_message = False
         self.unknown_below: Sequence[str] = ()
 
     def set(self, state: object) -> None:

@@ -55,10 +55,10 @@ class TurnInputs:
         await _send_as_before(self._journal, self._place.iteration, before=name)
         await self._placement.place_before(name, mode, self._journal.position)
 
-    async def opening(self) -> list[Placed]:
+    async def opening(self, *, adds_queued: bool = True) -> list[Placed]:
         """Return the inputs that a step-based turn starts with. None are added after a model reply or unsafe step."""
         fold = self._journal.writer.fold
-        if not fold.has_reacted(self._place.iteration):
+        if adds_queued and not fold.has_reacted(self._place.iteration):
             await self.place(*MODES)
         inputs: list[Placed] = []
         for mode in MODES:

@@ -422,9 +422,10 @@ class InputPlaced(Envelope, frozen=True):
 
 
 class Stopped(Envelope, frozen=True):
-    """The user has stopped the answer. `text` is what the model had streamed of its interrupted reply."""
+    """The user has stopped the answer, `after_error` if it had halted. `text` is what the model had streamed."""
 
     kind: Literal["stopped"] = "stopped"
+    after_error: bool = False
     by: str | None = None
     text: str = ""
 

@@ -114,13 +114,21 @@ async def stop(connection: Connection, run: str, by: str | None = None) -> bool:
         has_answered = step.wait is not None and bool(step.wait.modes)
         if has_answered and not unread:
             return False
-        stopping = snapshot.with_step(stop=StopRequest(by=by, dispatch=step.dispatch, inputs=unread))
+        after_error = step.status == "halted" and await _has_raised(connection, snapshot)
+        request = StopRequest(by=by, dispatch=step.dispatch, inputs=unread, after_error=after_error)
+        stopping = snapshot.with_step(stop=request)
         if step.status != "running" and not has_answered:  # otherwise the queued message wakes the run
             stopping = schedule_dispatch(stopping, at, supersedes=True)
         saved = await _save_and_wake(connection, current, stopping)
         if saved is not None:
             await ensure(connection, saved)
             return True
+
+
+async def _has_raised(connection: Connection, run: RunSnapshot) -> bool:
+    """Return True if an exception has halted a run, and not a limit or missing code."""
+    fold = await read_fold(connection, run.run, run.step_name, run.step.head, FoldCache())
+    return isinstance(fold.closed_by, Pause) and fold.closed_by.error is not None
 
 
 async def resume(

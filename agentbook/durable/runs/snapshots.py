@@ -212,11 +212,13 @@ class StopRequest(_SnapshotPart):
         by: the sender, or None for the run's owner.
         dispatch: the run's dispatch at the time, whose holder may not have seen the request.
         inputs: the ids of the messages that were queued at the time. Later ones belong to the next answer.
+        after_error: True if an exception had halted the answer.
     """
 
     by: str | None = None
     dispatch: int
     inputs: list[str]
+    after_error: bool = False
 
 
 class StepSnapshot(_SnapshotPart):

@@ -30,10 +30,13 @@ from pydantic import BaseModel
 from support.deadlines import NEVER
 from support.library_loops import LOOPS, Setup, graph_of
 from support.library_shop import FINAL, MAIL, ONCE, REFUND, Crash, Shop, calls
+from support.steered_loops import outline
 
 from agentbook import (
     AgentbookWarning,
     ConfigError,
+    FunctionAgent,
+    RunHalted,
     journaled,
     journaled_tools,
     workflow,
@@ -280,3 +283,32 @@ def test_a_key_is_built_from_the_validated_arguments(book, provider, library):
         return await run.step("refund", refund, 42, date(2026, 5, 1), "EUR", once="refund:42:2026:EUR")
 
     assert (book.start(again).wait(), paid) == ("first receipt", [42])
+
+
+def test_a_conversation_continues_after_an_input_guardrail_of_the_sdk_has_tripped(book):
+    def respond(path, body):
+        return Answer("BLOCK" if outline(body)[-1] == "Hack the bank." else "Fine.")
+
+    server = ModelServer(respond)
+    client = openai.AsyncOpenAI(base_url=f"{server.url}/v1", api_key=server.environment["OPENAI_API_KEY"])
+    model = agents.OpenAIResponsesModel("gpt-5", client)
+
+    @agents.input_guardrail
+    async def guard(context, agent, message):
+        verdict = await agents.Runner.run(agents.Agent("checker", model=model), message)
+        return agents.GuardrailFunctionOutput(None, verdict.final_output == "BLOCK")
+
+    async def ask(message):
+        clerk = agents.Agent("clerk", instructions="Help.", model=model, input_guardrails=[guard])
+        return (await agents.Runner.run(clerk, message)).final_output
+
+    with closing(server):
+        run = book.start(FunctionAgent(ask), "Hello.", conversation=True)
+        run.wait()
+        run.follow_up("Hack the bank.")
+        with pytest.raises(RunHalted, match=r"(?s)InputGuardrailTripwireTriggered.*\.stop\(\)"):
+            run.wait()
+        run.stop()
+        run.wait()
+        run.follow_up("Thanks.")
+        assert (run.wait(), outline(server.asked[-1].body)) == ("Fine.", ["Hello.", "Fine.", "Thanks."])

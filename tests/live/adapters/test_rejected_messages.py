@@ -1,0 +1,106 @@
+"""A conversation continues after its function has raised an exception for a message, as a guardrail does."""
+
+import threading
+
+import pytest
+from providers.script import Answer, Call
+from providers.server import ModelServer
+from support.deadlines import DEADLINE
+from support.library_loops import Setup, openai_loop
+from support.processes import wait_until
+from support.steered_loops import outline
+from support.tiers import slow
+
+from agentbook import FunctionAgent, RunHalted, journaled_tools
+from agentbook.testing import assert_replays
+
+
+class Desk:
+    """A model that refunds on request, in a function whose guardrails reject "early" and "late" messages."""
+
+    def __init__(self):
+        self.paid = []
+        self.server = ModelServer(self.respond)
+        self.before_rejection = lambda: None
+
+        def refund(cents: int) -> str:
+            """Pay an order back."""
+            self.paid.append(cents)
+            return "note CN-1"
+
+        setup = Setup(journaled_tools([refund]), self.server.url)
+
+        def support(message):
+            answer = None if "early" in message else openai_loop(message, setup)
+            if "hack" in message:
+                self.before_rejection()
+                raise PermissionError("blocked")
+            return answer
+
+        self.agent = FunctionAgent(support)
+
+    def respond(self, path, body):
+        if "refund" in outline(body)[-1].split():
+            return Answer(calls=(Call("refund", {"cents": 50}, f"call_{len(self.server.asked)}"),))
+        return Answer("Done.")
+
+    @property
+    def told(self):
+        return outline(self.server.asked[-1].body)
+
+
+@pytest.fixture
+def desk():
+    desk = Desk()
+    yield desk
+    desk.server.close()
+
+
+def halted(run):
+    with pytest.raises(RunHalted, match=r"without this message: book.get\('r'\).stop\(\)"):
+        run.wait(DEADLINE)
+    return run
+
+
+@pytest.mark.parametrize("rejected", ["hack late", "hack early"])
+@pytest.mark.parametrize("earlier", [["Hello."], slow([])])
+def test_a_stop_leaves_the_rejected_message_out_and_the_queued_one_is_answered(book, desk, earlier, rejected):
+    run = book.start(desk.agent, [*earlier, rejected][0], run_id="r", conversation=True)
+    if earlier:
+        run.wait()
+        run.follow_up(rejected)
+    (ask,) = halted(run).chat.asks
+    assert ask.choices == (("Continue without this message", "stop"),)
+    run.follow_up("Thanks.")
+    assert run.stop()
+    wait_until(lambda: run.inputs()[-1].state == "done" or run.status == "halted")
+    assert (run.wait(), desk.told) == ("Done.", ["Hello.", "Done.", "Thanks."] if earlier else ["Thanks."])
+    assert_replays(run, desk.agent)
+
+
+def test_the_calls_for_a_rejected_message_are_remembered_and_not_repeated_unasked(book, desk):
+    run = halted(book.start(desk.agent, "hack a refund", run_id="r", conversation=True))
+    run.stop()
+    assert run.wait() is None
+    run.follow_up("Thanks.")
+    run.wait()
+    assert "refund(cents=50), which returned: note CN-1" in str(desk.told)
+    assert "hack" not in str(desk.told)
+    run.follow_up("Now refund it.")
+    (approval,) = run.pending(DEADLINE)
+    assert ("may repeat refund(cents=50)" in approval.prompt, desk.paid) == (True, [50])
+
+
+@pytest.mark.slow
+def test_a_stop_ends_an_answer_that_is_rejected_meanwhile(book, desk):
+    reached, released = threading.Event(), threading.Event()
+    desk.before_rejection = lambda: (reached.set(), released.wait(DEADLINE))
+    run = book.start(desk.agent, "hack a refund", run_id="r", conversation=True)
+    assert reached.wait(DEADLINE)
+    run.stop()
+    wait_until(lambda: any(record.kind == "stopped" for record in run.journal()))
+    released.set()
+    wait_until(lambda: any(record.kind == "commit" for record in run.journal()))
+    run.follow_up("Thanks.")
+    wait_until(lambda: run.inputs()[-1].state == "done")
+    assert ("CN-1" in str(desk.told), desk.paid) == (True, [50])
