@@ -464,7 +464,7 @@ class CardWidget(LiveWidget):
         chat = self._chat()
         frame = frame_below_cell(chat, card.typed) if card.tab == "chat" else chat.frame
         frame = replace(frame, fork=self._forks.get(card.run.id))
-        return for_execution(frame, card.found, self._made, tab=card.tab)
+        return for_execution(frame, card.found, self._made, tab=card.tab, is_opaque=card.is_opaque)
 
     def _present(self, card: RunCard) -> None:
         self._card = card
@@ -583,6 +583,7 @@ class RunCard:
         message: The request id of the message whose exchange the chat shows; None for the whole conversation.
         typed: That message as it stands in the cell, which the card does not repeat.
         tab: The tab that is initially open.
+        is_opaque: True if the cell has looked for edits of its agent, and may have missed one.
     """
 
     run: Run
@@ -591,6 +592,7 @@ class RunCard:
     message: str | None = None
     typed: str | None = None
     tab: TabName = "chat"
+    is_opaque: bool = False
 
     def show(self, *, waits: bool = False) -> Future[None]:
         """Display the card. The future completes once the run is idle and the static copy is up to date.

@@ -91,8 +91,12 @@ def frame_of(timeline: Timeline, *, asks: Sequence[str], explained: bool, last: 
     )
 
 
-def for_execution(frame: Frame, found: Found | None, at: str, *, tab: TabName) -> Frame:
-    """Adapt a card's notice to the state in which the cell `found` the run, when it was executed `at` (RFC 3339)."""
+def for_execution(frame: Frame, found: Found | None, at: str, *, tab: TabName, is_opaque: bool = False) -> Frame:
+    """Adapt a card's notice to the state in which the cell `found` the run, when it was executed `at` (RFC 3339).
+
+    Args:
+        is_opaque: True if the cell may have missed an edit of its agent.
+    """
     if found == "purged":
         return replace(frame, lead="", news=words.PURGED)
     frame = replace(frame, tab=tab)
@@ -100,7 +104,8 @@ def for_execution(frame: Frame, found: Found | None, at: str, *, tab: TabName) -
         return frame
     if found == "finished" and frame.ended is not None and frame.ended <= at:
         tries = frame.tries and replace(frame.tries, is_recorded=True)
-        return replace(frame, lead="", news=words.RECORDED_RESULT, recorded=bool(frame.ended), tries=tries)
+        news = f"{words.RECORDED_RESULT} {words.ONLY_SOME_EDITS}" if is_opaque else words.RECORDED_RESULT
+        return replace(frame, lead="", news=news, recorded=bool(frame.ended), tries=tries)
     if found == "taken_up" and not frame.eventful:
         return replace(frame, lead="Resumed.", news="This run was started earlier. Completed calls are not repeated.")
     return frame

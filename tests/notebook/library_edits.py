@@ -443,3 +443,135 @@ def test_a_steer_from_the_card_survives_a_kill_and_a_follow_up_has_the_history(l
 
         widget_requests.ask(kernel, card, type="say", mode="follow_up", text="Thanks.", request="thanks")
         assert kernel.value("book.get('steered').wait()") == "'1 steer, True'"
+
+
+GLOBAL_AGENTS = {}
+"""Each keeps its agent in a global, with the library's memory."""
+
+GLOBAL_AGENTS["langchain"] = """
+from langchain.agents import create_agent
+from langgraph.checkpoint.memory import InMemorySaver
+graph = create_agent("openai:gpt-4o", wrapped(), system_prompt="Use tone-kind.", checkpointer=InMemorySaver())
+config = {"configurable": {"thread_id": "t"}}
+
+def ask(message):
+    return graph.invoke({"messages": message}, config)["messages"][-1].text
+"""
+
+GLOBAL_AGENTS["langgraph"] = """
+from langchain_anthropic import ChatAnthropic
+from langchain_core.prompts import ChatPromptTemplate
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode, tools_condition
+tools = wrapped()
+prompt = ChatPromptTemplate([("system", "Use tone-kind."), ("placeholder", "{messages}")])
+chain = prompt | ChatAnthropic(model="gpt-4o").bind_tools(tools)
+builder = StateGraph(MessagesState)
+builder.add_node("model", lambda state: {"messages": chain.invoke(state)}).add_node("tools", ToolNode(tools))
+builder.add_edge(START, "model").add_conditional_edges("model", tools_condition).add_edge("tools", "model")
+graphs = {"clerk": builder.compile()}
+
+def state_after(message):
+    return graphs["clerk"].invoke({"messages": message})
+
+def ask(message):
+    return state_after(message)["messages"][-1].text
+"""
+
+GLOBAL_AGENTS["deepagents"] = """
+from deepagents import create_deep_agent
+graph = create_deep_agent("anthropic:gpt-4o", wrapped(), system_prompt="Use tone-kind.")
+
+def ask(message):
+    return graph.invoke({"messages": message})["messages"][-1].text
+"""
+
+GLOBAL_AGENTS["openai-agents"] = """
+import agents
+clerk = agents.Agent("clerk", model="gpt-4o", instructions="Use tone-kind.", tools=wrapped(agents.function_tool))
+clerk.handoffs = [agents.Agent("lawyer", handoffs=[clerk])]
+session = agents.SQLiteSession(os.urandom(8).hex())
+
+async def ask(message):
+    return (await agents.Runner.run(clerk, message, session=session)).final_output
+"""
+
+GLOBAL_AGENTS["google-adk"] = """
+from google.adk.agents import LlmAgent
+from google.adk.models import Gemini
+from google.adk.runners import InMemoryRunner
+from google.genai import types
+clerk = LlmAgent(name="clerk", model=Gemini(model="gpt-4o"), instruction="Use tone-kind.", tools=wrapped())
+runner = InMemoryRunner(clerk)
+runner.auto_create_session = True
+
+async def ask(message):
+    events = runner.run_async(user_id="ada", session_id="s", new_message=types.UserContent(message))
+    return [event async for event in events][-1].content.parts[0].text
+"""
+
+GLOBAL_AGENTS["llama-index"] = """
+from llama_index.core.agent.workflow import FunctionAgent
+from llama_index.core.tools import FunctionTool
+from llama_index.core.workflow import Context
+from llama_index.llms.openai import OpenAI
+clerk = FunctionAgent(tools=wrapped(FunctionTool.from_defaults), llm=OpenAI("gpt-4o"), system_prompt="Use tone-kind.")
+context = Context(clerk)
+
+async def ask(message):
+    return str(await clerk.run(message, ctx=context))
+"""
+
+GLOBAL_AGENTS["smolagents"] = """
+import smolagents
+llm = smolagents.OpenAIModel("gpt-4o")
+clerk = smolagents.ToolCallingAgent(wrapped(smolagents.tool), llm, instructions="Use tone-kind.", verbosity_level=0)
+
+def ask(message):
+    return clerk.run(message)
+"""
+
+GLOBAL_AGENTS["smolagents-code"] = GLOBAL_AGENTS["smolagents"].replace("ToolCallingAgent", "CodeAgent")
+
+GLOBAL_AGENTS["crewai"] = """
+import crewai
+from crewai.tools import tool
+clerk = crewai.Agent(role="Clerk", goal="Help.", backstory="Use tone-kind.", llm="gpt-4o", tools=wrapped(tool))
+crew = crewai.Crew(agents=[clerk], tasks=[crewai.Task(description="{message}", expected_output="A word.", agent=clerk)])
+
+def ask(message):
+    return crew.kickoff({"message": message}).raw
+"""
+
+
+@pytest.mark.parametrize("library", GLOBAL_AGENTS)
+def test_an_edit_of_a_global_agent_starts_a_try_and_its_use_does_not(library, tmp_path):
+    tools = TOOLS.replace('return "order-found"', 'seen.append(customer)\n    return "order-found"') + "seen = []"
+    cells = [tools, GLOBAL_AGENTS[library], "support = agentbook.FunctionAgent(ask)"]
+    with closing(Notebook(library, tmp_path)) as notebook:
+        kernel = notebook.kernel
+        notebook.may_answer.set()
+
+        def run(*code):
+            """Run some cells and the turn. Return the number of tries, and whether a request was sent."""
+            notebook.server.asked.clear()
+            for source in (*code, "%%turn support --run order --wait\nRefund order-42."):
+                notebook.cell = kernel.execute(source)
+                assert notebook.cell.errors == []
+            return int(kernel.value("len(book.runs())")), bool(notebook.server.asked)
+
+        kernel.start()
+        assert run("%load_ext agentbook", *cells) == (1, True)
+        assert run() == (1, False)
+        assert "only prompts, models, common settings and tools were checked" in notebook.cell.card
+        assert run(*cells) == (1, False)
+        kernel.stop()
+        kernel.start()
+        assert run("%load_ext agentbook", *cells) == (1, False)
+        edits = [("tone-kind", "tone-brief"), ("gpt-4o", "gpt-4o-mini"), ('"order-found"', '"order-found!"')]
+        for tries, (old, new) in enumerate(edits, 2):
+            cells = [source.replace(old, new) for source in cells]
+            assert run(*cells) == (tries, True), new
+            assert run() == (tries, False), new
+        assert "sent/brief/gpt-4o-mini" in notebook.cell.card
+        assert notebook.refunds == ["42"]

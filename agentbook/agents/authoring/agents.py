@@ -187,7 +187,7 @@ class WrappedAgent(BaseAgent):
     agent: Any
     tools = ()
     is_opaque = False
-    """True if its model and instructions cannot be read, so that only `first_new_call` reveals a change."""
+    """True if its model and instructions cannot always be read, so that a change may show only in `first_new_call`."""
 
     async def first_new_call(self, run_input: object) -> str | None:
         """Replay the enclosing run, which has ended. Return a digest of the first unrecorded call, or None."""

@@ -35,6 +35,7 @@ from agentbook.base.credentials import names_credential
 from agentbook.base.optional_libraries import as_written, loaded_class
 from agentbook.durable.calls.bytecode import compiled
 from agentbook.durable.calls.code_fingerprints import captured_values
+from agentbook.durable.calls.edits.library_objects import LibraryObject, is_of_library
 from agentbook.durable.calls.edits.state import SCALARS, State, items_of, name_in
 from agentbook.durable.calls.edits.tables import step_for, summary_of
 from agentbook.durable.calls.edits.user_code import (
@@ -129,6 +130,7 @@ class Description:
         self._is_in_function = False
         self._hides_secrets = True
         self._reads_docstrings = False
+        self._reads_libraries = False
         self._installed: set[int] = set()  # the globals of installed modules that define a tool or a model
 
         parts = behavior_of(as_definition(subject)) or {"code": subject}
@@ -156,6 +158,7 @@ class Description:
     def _member(self, part: str, value: object) -> str:
         if part == "function":  # it may hand any function that it reaches to a model, as a tool
             self._reads_docstrings = True
+            self._reads_libraries = True  # and its real agent may be a library's object
         if part == "deps":
             return self._unless_state(".deps", value)
         return self._whole(value)
@@ -365,9 +368,16 @@ class Description:
             cells = min(math.prod(value.shape) // 4, int(share * _EFFORT))
             self._spent += cells + _EFFORT_OF_COLUMN * (len(table) - 2)
             return text
+        if self._reads_libraries and is_of_library(kind):
+            return self._library_object(value)
         # A library's object, such as a connection or a cache. Its attributes are the library's state.
         held = sorted((name, item) for name, item in attributes_of(value).items() if _is_users_code(item))
         return " ".join([as_written(kind.__name__), *(self._whole(item) for _, item in held)])
+
+    def _library_object(self, value: object) -> str:
+        found = LibraryObject(value)
+        code = {self._whole(item) for item in found.code}
+        return " ".join([as_written(type(value).__name__), *sorted(found.settings), *sorted(code)])
 
     def _record(self, value: object, limit: int) -> str:
         kind = type(value)

@@ -15,6 +15,7 @@ from typing import Any, cast
 from agentbook.base.optional_libraries import as_written
 from agentbook.durable.calls.bytecode import compiled
 from agentbook.durable.calls.code_fingerprints import captured_values
+from agentbook.durable.calls.edits.library_objects import LibraryObject, is_of_library
 from agentbook.durable.calls.edits.mutations import (
     CONSTRUCTORS,
     Mutation,
@@ -134,6 +135,7 @@ class _Survey:
         self.named: list[tuple[str, object]] = []
         self.held: set[str] = set()
         self._code: list[CodeType] = []
+        self._has_function_agent = False
         self._seen: dict[int, object] = {}
         self._modules: dict[int, dict[str, object]] = {}
         self._visit([("", subject)], is_reached=True)
@@ -163,6 +165,8 @@ class _Survey:
                 continue
             self._seen[id(value)] = value
             code = self._in_code(value, is_reached)
+            if code is None and (is_reached or self._has_function_agent) and is_of_library(type(value)):
+                pending += [("", held, 0) for held in LibraryObject(value).code]  # such as the tools of a graph
             if code is not None:
                 pending += [(inner, held, 0) for inner, held in code]
             elif depth < _MOST_NESTED and len(pending) < _MOST_VALUES:
@@ -190,6 +194,7 @@ class _Survey:
             return []
         if parts is None:
             return None
+        self._has_function_agent |= is_reached and "function" in parts
         return [(".deps", parts.get("deps")), *(("", item) for item in _flattened(list(parts.values())))]
 
     def _in_function(self, function: FunctionType, is_reached: bool) -> list[tuple[str, object]]:
