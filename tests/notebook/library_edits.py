@@ -452,7 +452,7 @@ GLOBAL_AGENTS["langchain"] = """
 from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 graph = create_agent("openai:gpt-4o", wrapped(), system_prompt="Use tone-kind.", checkpointer=InMemorySaver())
-config = {"configurable": {"thread_id": "t"}}
+config = {"configurable": {"thread_id": os.urandom(16).hex()}}
 
 def ask(message):
     return graph.invoke({"messages": message}, config)["messages"][-1].text

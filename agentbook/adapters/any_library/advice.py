@@ -1,4 +1,4 @@
-"""The lines of code that an error about an unwrapped tool proposes. They use only names that the user has."""
+"""The advice in errors about an unwrapped tool or a rejected history. Its code uses only names that the user has."""
 
 # pyright: basic, reportPrivateUsage=true
 
@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -81,6 +81,20 @@ def wrapping(names: Collection[str]) -> str:
     if left:
         advice.append(f"If your code gives {left} to the agent, pass them through journaled_tools there.")
     return "\n".join(advice)
+
+
+def about_rejected(messages: Sequence[Mapping[str, Any]], journaled: Collection[str]) -> str | None:
+    """Explain why a provider has rejected a history, if that has a journaled tool's call without a result."""
+    answered = {message["call_id"] for message in messages if message["role"] == "tool"}
+    calls = [call for message in messages for call in message.get("tool_calls", ())]
+    names = [call["name"] for call in calls if call["id"] not in answered and call["name"] in journaled]
+    if not names:
+        return None
+    return (
+        f"The provider rejected a history in which a call of {names[0]} has no result. A checkpointer or a session has "
+        "probably kept it from an interrupted execution. Start each execution with an empty history: create the thread "
+        "or session id, such as uuid.uuid4().hex, where you invoke the agent. The recorded calls are then replayed."
+    )
 
 
 def _indented(lines: list[str]) -> str:

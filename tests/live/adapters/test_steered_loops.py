@@ -16,7 +16,7 @@ from support.library_shop import Crash
 from support.steered_loops import LOOPS_BY_FORMAT, outline
 from support.tiers import slow
 
-from agentbook import FunctionAgent, journaled, journaled_tools
+from agentbook import FunctionAgent, RunHalted, journaled, journaled_tools
 from agentbook.adapters.api import AnswerStopped
 from agentbook.views.chat import transcript
 from agentbook.views.run_facts import RunFacts
@@ -355,3 +355,18 @@ def test_the_card_offers_steer_only_if_a_request_can_take_one(book, provider, pa
     provider.routes |= {path: respond, "/v1/embeddings": lambda _: {"data": []}}
     book.start(FunctionAgent(support), ASK, run_id="r").wait()
     assert boxes == [mode]
+
+
+def test_a_halt_explains_a_saved_call_without_a_result_and_an_empty_history_resumes(desk):
+    setup = desk.setup()
+    desk.steers.clear()
+    call = {"id": "call_1", "type": "function", "function": {"name": "refund", "arguments": "{}"}}
+    saved = [{"role": "user", "content": ASK}, {"role": "assistant", "tool_calls": [call]}]
+    with pytest.raises(openai.BadRequestError, match="a call of refund has no result"), journaled("block"):
+        openai_loop(ASK, setup, list(saved))
+    run = desk.start(lambda message: openai_loop(message, setup, list(saved)))
+    with pytest.raises(RunHalted, match=r"(?s)a call of refund has no result.*uuid"):
+        run.wait()
+    saved.clear()
+    run.resume()
+    assert (run.wait(), desk.paid) == ("Done.", [100])

@@ -35,7 +35,7 @@ from agentbook.base.credentials import names_credential
 from agentbook.base.optional_libraries import as_written, loaded_class
 from agentbook.durable.calls.bytecode import compiled
 from agentbook.durable.calls.code_fingerprints import captured_values
-from agentbook.durable.calls.edits.library_objects import LibraryObject, is_of_library
+from agentbook.durable.calls.edits.library_objects import LibraryObject, is_of_library, is_random_id
 from agentbook.durable.calls.edits.state import SCALARS, State, items_of, name_in
 from agentbook.durable.calls.edits.tables import step_for, summary_of
 from agentbook.durable.calls.edits.user_code import (
@@ -214,7 +214,7 @@ class Description:
             self._variable(name, value, reader)
 
     def _variable(self, name: str, value: object, reader: FunctionType) -> None:
-        if self._state.includes(name, value):
+        if self._state.includes(name, value) or (self._reads_libraries and is_random_id(name, value)):
             self._code_in(value)
         elif self._with_data or not _is_collection(value):
             self._variables[as_written(name)].add(self._whole(value))
@@ -430,6 +430,8 @@ class Description:
         for key, item in islice(entries, 0, _MOST_SKIPPED, step):
             if type(key) is not str:
                 sample[self._value(key, limit)] = item
+            elif self._reads_libraries and is_random_id(key, item):
+                continue
             elif not (self._hides_secrets and length <= _MOST_NAMES and is_secret(key)):
                 sample[repr(key)] = item
         self._spent += len(sample)

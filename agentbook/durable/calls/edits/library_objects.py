@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import re
 import sys
+import uuid
 from collections.abc import Iterator, Mapping
 from enum import Enum
 from types import FunctionType, MethodType, ModuleType, NoneType
@@ -29,7 +30,8 @@ _PROMPT = re.compile(r"(\w+_)?(prompt|instruction|template|description)s?|system
 _OPTION = re.compile(
     r"(\w+_)?(model|llm)(_name|_id)?|(\w*_)?kwargs|(model_)?settings|generate_content_config|thinking(_\w+)?"
     r"|temperature|top_[pk]|seed|\w+_penalty|max_(\w+_)?tokens|max_(steps|turns|iter|iterations)|reasoning|(\w+_)?effort"
-    r"|verbosity|tool_choice|parallel_tool_calls|response_format|output_(type|schema|cls)|expected_output|edges"
+    r"|verbosity|tool_choice|parallel_tool_calls|expected_output|edges"
+    r"|(\w+_)?response_format|output_(type|cls)|(output_|args_)?schema"
 )
 _TEXT = re.compile(r"content|text|parts|messages")
 """The attributes that hold a prompt's text. Anywhere else they hold a conversation."""
@@ -46,6 +48,9 @@ _STATE = re.compile(
     re.IGNORECASE,
 )
 """The ends of the names of attributes and classes that are not entered."""
+
+_CONVERSATION_ID = re.compile(r"(thread|session|conversation)(_id)?", re.IGNORECASE)
+_UUID = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}")
 
 _SCALARS = (str, int, float, bool, NoneType)
 _SEQUENCES = (list, tuple, set, frozenset)
@@ -108,6 +113,11 @@ def is_of_library(kind: type) -> bool:
     return bool(packages - sys.stdlib_module_names - {"agentbook", "pydantic"})
 
 
+def is_random_id(name: str, value: object) -> bool:
+    """Return whether a variable or an entry holds the id of a library's conversation, which each Run All draws again."""
+    return type(value) in (str, uuid.UUID) and bool(_CONVERSATION_ID.fullmatch(name) and _UUID.search(str(value)))
+
+
 def _is_users_function(value: object) -> bool:
     return type(value) is FunctionType and is_written_by_user(value)
 
@@ -116,7 +126,7 @@ def _may_enter(name: str, value: object) -> bool:
     kind = type(value)
     if not is_ordinary(value) or kind in _SCALARS or issubclass(kind, ModuleType):
         return False
-    if issubclass(kind, type):  # a library makes classes for the arguments of tools, in any module and at any time
+    if issubclass(kind, type):  # only the user's schemas count
         return bool(_OPTION.fullmatch(name)) and is_users(value)
     if issubclass(kind, (dict, *_SEQUENCES)):
         return not name or bool(_PARTS.fullmatch(name.lstrip("_")))
@@ -169,7 +179,7 @@ def _setting(value: Any, depth: int, *, is_prompt: bool) -> str:
     kind = type(cast("object", value))
     if kind in _SCALARS:
         return repr(value)
-    if depth > _MOST_NESTED or not is_ordinary(value):
+    if depth > _MOST_NESTED or not is_ordinary(value) or issubclass(kind, type):
         return ""
     if issubclass(kind, Enum):
         return value.name

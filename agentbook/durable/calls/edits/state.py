@@ -8,6 +8,7 @@ import re
 import sys
 from collections import deque
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from itertools import islice
 from types import CodeType, FunctionType, MethodType, ModuleType, NoneType, SimpleNamespace
 from typing import Any, cast
@@ -166,7 +167,8 @@ class _Survey:
             self._seen[id(value)] = value
             code = self._in_code(value, is_reached)
             if code is None and (is_reached or self._has_function_agent) and is_of_library(type(value)):
-                pending += [("", held, 0) for held in LibraryObject(value).code]  # such as the tools of a graph
+                with suppress(Exception):  # a library's value that cannot be read must not fail the run
+                    pending += [("", held, 0) for held in LibraryObject(value).code]  # such as the tools of a graph
             if code is not None:
                 pending += [(inner, held, 0) for inner, held in code]
             elif depth < _MOST_NESTED and len(pending) < _MOST_VALUES:

@@ -6,6 +6,7 @@ import linecache
 import re
 import subprocess
 import sys
+import sysconfig
 from types import ModuleType
 
 import pytest
@@ -428,3 +429,72 @@ def test_the_cell_id_in_a_private_name_of_marimo_is_no_edit(monkeypatch):
     assert code_and_data(moved).edits(before) == []
     edited = agent_in("vblA", PRIVATE_NAMES.replace("[], 2", "[], 3"))
     assert code_and_data(edited).edits(before) == ["variable _RATE"]
+
+
+LIBRARY = """
+class Saver:
+    def __init__(self):
+        self.tasks = []
+
+class Message:
+    def __init__(self, content, model=None):
+        self.content, self.model, self.id = content, model, uuid.uuid4()
+
+class Graph:
+    def __init__(self, model, tools, prompt, **settings):
+        system_message = Message(prompt)
+        self.nodes = {"model": lambda: (model, system_message, settings)}
+        self.tools_by_name = {tool.__name__: tool for tool in tools}
+        self.backend, self.replies, self.id, self.prompt_tokens = Saver(), [], uuid.uuid4(), 0
+
+    def invoke(self, message, config):
+        self._default_model = Message("", model="resolved")
+        self.replies.append(self._default_model)
+        self.backend.tasks.append(self._default_model)
+        self.prompt_tokens += 1
+        return [tool() for tool in self.tools_by_name.values()]
+"""
+
+WITH_GLOBAL_GRAPH = """
+import uuid
+from graphs import Graph
+from agentbook import FunctionAgent, journaled_tools
+
+paid, RATE = [], 2
+
+def refund():
+    paid.append(RATE)
+    return "sent"
+
+graph = Graph("small", journaled_tools([refund]), "Be kind.", temperature=0, max_tokens=9, api_key="k1")
+config = {"configurable": {"thread_id": str(uuid.uuid4())}}
+
+def invoke(message):
+    return graph.invoke(message, config)
+
+agent = FunctionAgent(lambda message: invoke(message), name="support")
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "edits"),
+    [
+        ("k1", "k2", []),
+        ("kind", "brief", ["variable graph"]),
+        ("small", "large", ["variable graph"]),
+        ("temperature=0", "temperature=1", ["variable graph"]),
+        ("max_tokens=9", "max_tokens=99", ["variable graph"]),
+        ("sent", "paid", ["function", "variable graph"]),
+        ("[], 2", "[], 3", ["variable RATE"]),
+    ],
+)
+def test_the_definition_of_a_librarys_agent_is_compared_and_its_state_is_not(run_all, monkeypatch, old, new, edits):
+    library = ModuleType("graphs")
+    library.__file__ = f"{sysconfig.get_path('purelib')}/graphs.py"
+    monkeypatch.setitem(sys.modules, "graphs", library)
+    exec(compile(f"import uuid{LIBRARY}", library.__file__, "exec"), vars(library))
+    notebook = run_all(WITH_GLOBAL_GRAPH)
+    before = code_and_data(notebook.agent).stored
+    notebook.invoke("Refund me.")
+    assert code_and_data(notebook.agent).edits(before) == []
+    assert code_and_data(run_all(WITH_GLOBAL_GRAPH.replace(old, new)).agent).edits(before) == edits
