@@ -11,6 +11,7 @@ import re
 import sys
 import uuid
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from enum import Enum
 from types import FunctionType, MethodType, ModuleType, NoneType
 from typing import Any, cast
@@ -83,7 +84,7 @@ class LibraryObject:
     def _visit(self, value: Any, is_public: bool) -> list[tuple[str, object]]:
         """Note the settings or the code in a value, and return what it holds, by name."""
         kind = type(cast("object", value))
-        if kind is MethodType and _is_users_function(value.__func__) and not is_of_library(type(value.__self__)):
+        if kind is MethodType and _is_of_users_object(value):
             self.code.append(value)
             return []
         if _is_users_function(value) or issubclass(kind, type) or behavior_of(value) is not None:
@@ -114,12 +115,16 @@ def is_of_library(kind: type) -> bool:
 
 
 def is_random_id(name: str, value: object) -> bool:
-    """Return whether a variable or an entry holds the id of a library's conversation, which each Run All draws again."""
+    """Return whether a variable or an entry holds a conversation's id, which each Run All draws again."""
     return type(value) in (str, uuid.UUID) and bool(_CONVERSATION_ID.fullmatch(name) and _UUID.search(str(value)))
 
 
 def _is_users_function(value: object) -> bool:
     return type(value) is FunctionType and is_written_by_user(value)
+
+
+def _is_of_users_object(method: MethodType) -> bool:
+    return _is_users_function(method.__func__) and not is_of_library(type(method.__self__))
 
 
 def _may_enter(name: str, value: object) -> bool:
@@ -139,12 +144,15 @@ def _members(value: Any) -> dict[str, object]:
     if kind is functools.partial:
         return {"": value.func, "tools": value.args, **value.keywords}
     if kind is FunctionType:
-        wrapped = {"": vars(value).get("__wrapped__")}
+        wrapped = {"": attributes_of(value).get("__wrapped__")}
         return wrapped if is_agentbooks(value) and wrapped[""] is not None else captured_values(value) | wrapped
     members = attributes_of(value)
     # CrewAI fills its inputs into a text, and keeps the template.
-    originals = {name.removeprefix("_original_"): held for name, held in members.items() if type(held) is str}
-    return members | {name: held for name, held in originals.items() if f"_original_{name}" in members}
+    with suppress(AttributeError):
+        for name, held in object.__getattribute__(value, "__pydantic_private__").items():
+            if name.startswith("_original_") and type(held) is str:
+                members[name.removeprefix("_original_")] = held
+    return members
 
 
 def _items(container: Any) -> list[object]:
@@ -152,7 +160,9 @@ def _items(container: Any) -> list[object]:
     base: Any = next(base for base in (dict, *_SEQUENCES) if issubclass(kind, base))
     if base.__len__(container) > _MOST_ITEMS:
         return []
-    return list(base.values(container) if base is dict else base.__iter__(container))
+    if issubclass(kind, dict):
+        return list(dict[object, object].values(container))
+    return list(base.__iter__(container))
 
 
 def _settings(members: Mapping[str, object], depth: int, *, is_prompt: bool) -> str:

@@ -486,6 +486,7 @@ agent = FunctionAgent(lambda message: invoke(message), name="support")
         ("max_tokens=9", "max_tokens=99", ["variable graph"]),
         ("sent", "paid", ["function", "variable graph"]),
         ("[], 2", "[], 3", ["variable RATE"]),
+        ("def invoke(message):", 'def invoke(message):\n    "Try again."', ["function"]),
     ],
 )
 def test_the_definition_of_a_librarys_agent_is_compared_and_its_state_is_not(run_all, monkeypatch, old, new, edits):
