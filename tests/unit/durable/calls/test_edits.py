@@ -476,6 +476,23 @@ agent = FunctionAgent(lambda message: invoke(message), name="support")
 """
 
 
+@pytest.fixture
+def library(monkeypatch):
+    library = ModuleType("graphs")
+    library.__file__ = f"{sysconfig.get_path('purelib')}/graphs.py"
+    monkeypatch.setitem(sys.modules, "graphs", library)
+    exec(compile(f"import uuid{LIBRARY}", library.__file__, "exec"), vars(library))
+
+
+def test_what_a_tool_of_an_imported_graph_changes_is_state(run_all, library):
+    imported = run_all(WITH_GLOBAL_GRAPH)
+    notebook = run_all("import agentbook\ndef ask(text): graph.invoke(text, {})\nagent = agentbook.FunctionAgent(ask)")
+    notebook.graph = imported.graph
+    before = code_and_data(notebook.agent).stored
+    notebook.ask("Refund me.")
+    assert code_and_data(notebook.agent).edits(before) == []
+
+
 @pytest.mark.parametrize(
     ("old", "new", "edits"),
     [
@@ -489,11 +506,7 @@ agent = FunctionAgent(lambda message: invoke(message), name="support")
         ("def invoke(message):", 'def invoke(message):\n    "Try again."', ["function"]),
     ],
 )
-def test_the_definition_of_a_librarys_agent_is_compared_and_its_state_is_not(run_all, monkeypatch, old, new, edits):
-    library = ModuleType("graphs")
-    library.__file__ = f"{sysconfig.get_path('purelib')}/graphs.py"
-    monkeypatch.setitem(sys.modules, "graphs", library)
-    exec(compile(f"import uuid{LIBRARY}", library.__file__, "exec"), vars(library))
+def test_the_definition_of_a_librarys_agent_is_compared_and_its_state_is_not(run_all, library, old, new, edits):
     notebook = run_all(WITH_GLOBAL_GRAPH)
     before = code_and_data(notebook.agent).stored
     notebook.invoke("Refund me.")
