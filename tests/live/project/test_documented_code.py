@@ -266,6 +266,17 @@ def test_every_class_that_a_page_mentions_is_public():
         "SubAgents",
         "SummarizingCompaction",
         "ToolOutputLimits",
+        "StateBackend",
+        "LlmAgent",
+        "LoopAgent",
+        "AgentTool",
+        "InMemoryStore",
+        "InMemoryArtifactService",
+        "RunContextWrapper",
+        "Context",
+        "DocumentUrl",
+        "AudioUrl",
+        "VideoUrl",
     }
     known = {*dir(agentbook), *adapter_api.__all__, *dir(builtins), *elsewhere}
     assert [(page, name) for page, (name,) in mentions(r"([A-Z][a-z]\w+)(?:[(.]|$)") if name not in known] == []
