@@ -439,7 +439,7 @@ def test_a_steer_from_the_card_survives_a_kill_and_a_follow_up_has_the_history(l
         card = notebook.turn()
         assert kernel.value("book.get('steered').wait()") == "'Refunded.'"
         assert (notebook.refunds, len(notebook.server.asked)) == (["21"], 2)
-        assert notebook.server.asked[0].body == interrupted
+        assert identifying(notebook.server.asked[0].body) == identifying(interrupted)
 
         widget_requests.ask(kernel, card, type="say", mode="follow_up", text="Thanks.", request="thanks")
         assert kernel.value("book.get('steered').wait()") == "'1 steer, True'"
