@@ -278,7 +278,7 @@ HELD = {
 @pytest.mark.parametrize("case", HELD)
 def test_what_may_have_an_effect_is_held(book, office, case):
     script, capabilities = HELD[case]
-    with pytest.warns(match="name it in live="):
+    with pytest.warns(match=r"To run it, pass live=\["):
         report = evaluated(book, office.manager(script, capabilities(office)))
     assert f"{case.partition(',')[0]}(" in report.failures[0].error_message
     assert office.count("refund") == 0

@@ -206,7 +206,7 @@ DAMAGES = {
         "line 2: the large value",
     ),
     "another version": (
-        lambda lines: [lines[0].replace(b'"agentbook":4', b'"agentbook":3'), *lines[1:]],
+        lambda lines: [lines[0].replace(b'"agentbook":5', b'"agentbook":4'), *lines[1:]],
         FormatVersion,
         "version 3, .* Use the version of agentbook that wrote it",
     ),

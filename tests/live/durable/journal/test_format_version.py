@@ -29,7 +29,7 @@ async def set_metadata(connection, metadata):
 
 @pytest.mark.parametrize("stream", [JOURNAL, RUNS])
 @pytest.mark.parametrize(
-    ("metadata", "found"), [({}, "2 or earlier"), ({"agentbook.format": "3"}, "3"), ({"agentbook.format": "5"}, "5")]
+    ("metadata", "found"), [({}, "2 or earlier"), ({"agentbook.format": "3"}, "3"), ({"agentbook.format": "99"}, "99")]
 )
 async def test_a_book_of_another_format_is_refused_and_left_unchanged(server, connection, stream, metadata, found):
     names = connection.names
