@@ -310,7 +310,7 @@ def _overlap(one: Any, other: Any) -> bool:
 
 
 def _has_credential(path: Path, stored: object) -> bool:
-    """Return True if a value, or a part of it, is named like a credential. Nobody has chosen to store it."""
+    """Return True if a value, or a part of it, is named like a credential. The user has not chosen to store it."""
     finder = CredentialFinder()
     finder.body({str(path[-1]): stored})
     return bool(finder.secrets)

@@ -109,7 +109,7 @@ _ONLY_HOSTED = {
     "mistral": r"\w+[sx]tral-.*latest$",
     "perplexity": r"sonar",
 }
-"""The names of models that nobody runs on their own machine, by maker. An unknown address with one is a proxy."""
+"""The names of models that cannot run on a local machine, by maker. An unknown address with one is a proxy."""
 
 
 @dataclass(frozen=True, slots=True)
