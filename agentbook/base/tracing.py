@@ -183,13 +183,18 @@ def used(on: Span, usage: Mapping[str, object] | None) -> None:
 
 def context(carried: str | None) -> Context:
     """Parse a `traceparent` value. None gives an empty context, which starts a new trace."""
-    return _propagator.extract(headers(carried) or {}, Context())
+    if carried is None:
+        return Context()
+    return _propagator.extract({HEADER: carried}, Context())
 
 
 def carried() -> str | None:
     """Return the current `traceparent` value to send with a message, or None if tracing is off."""
+    current = _current()
+    if current is INVALID_SPAN:
+        return None
     carrier: dict[str, str] = {}
-    _propagator.inject(carrier, trace.set_span_in_context(_current()))
+    _propagator.inject(carrier, trace.set_span_in_context(current))
     return carrier.get(HEADER)
 
 

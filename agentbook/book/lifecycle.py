@@ -14,7 +14,6 @@ import os
 import threading
 import time
 from collections.abc import Callable, Coroutine
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from agentbook.agents.worker.event_loops import Loops
@@ -39,6 +38,7 @@ from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs.engine import Engine
 from agentbook.durable.runs.suspended_copies import suspend_in_copy, warning_of
 from agentbook.durable.runs.timers import Waker, use
+from agentbook.durable.runs.write_notices import watch_inputs
 from agentbook.jetstream.client.connection import Connection, connect
 from agentbook.jetstream.client.messages import Message, Target
 from agentbook.jetstream.replica_health import replica_faults
@@ -119,6 +119,8 @@ class Lifecycle:
         connecting = connect(target, settings, outages=connection.outages)
         user_connection = await asyncio.wrap_future(self._user.submit(connecting))
         self._disconnect[self._user] = user_connection.close
+        if executes:
+            await asyncio.wrap_future(self._user.submit(watch_inputs(user_connection)))
         if waker is not None:
             use(connection, waker)
             use(user_connection, waker)
@@ -126,8 +128,7 @@ class Lifecycle:
         book_id = new_claim_id()
         name = f"{process_kind()} {os.getpid()}"
         engine = Engine(connection, settings, on_end=seal_ended)
-        share_snapshot = partial(asyncio.get_running_loop().call_soon_threadsafe, engine.keep)
-        loops = Loops(connection, user_connection, self._user.loop, book_id, redactor, share_snapshot=share_snapshot)
+        loops = Loops(connection, user_connection, self._user.loop, book_id, redactor, engine=engine)
         return Core(
             id=book_id,
             name=name,

@@ -416,4 +416,4 @@ class ModelRequest(_Message):
     @property
     def replies(self) -> int:
         """The number of assistant messages in the conversation, including those that were removed."""
-        return self.removed_replies + sum(message.role == "assistant" for message in self.messages)
+        return self.removed_replies + [message.role for message in self.messages].count("assistant")

@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, TypeGuard, TypeVar, cast, runtime_checkable
 
 from pydantic import JsonValue
 
@@ -20,7 +20,7 @@ from agentbook.base.errors import ConfigError
 from agentbook.durable.calls.step_identity import without_partial
 from agentbook.durable.calls.tool_call_types import ToolCall, function_name, is_async
 from agentbook.durable.journal.redaction import Redactor
-from agentbook.models.messages import ModelReply, ModelRequest, reject_truncated, well_formed
+from agentbook.models.messages import ModelReply, ModelRequest, ToolRequest, reject_truncated, well_formed
 from agentbook.models.plain_values import as_read
 from agentbook.models.provider import ProviderModel, is_provided
 
@@ -70,7 +70,6 @@ class Model(Protocol):
         ...
 
 
-@runtime_checkable
 class RemoteModel(Protocol):
     """A model with prerequisites, such as an API key."""
 
@@ -81,6 +80,11 @@ class RemoteModel(Protocol):
     def secrets(self) -> Mapping[str, str]:
         """Return the secrets to redact in the runs that use this model, each with the name that replaces it."""
         ...
+
+
+def is_remote(model: object) -> TypeGuard[RemoteModel]:
+    # On Python 3.11, `isinstance` with a protocol takes a hundred times as long, and each turn asks.
+    return getattr(model, "check", None) is not None and getattr(model, "secrets", None) is not None
 
 
 class FunctionModel:
@@ -135,13 +139,18 @@ def as_reply(answer: object, index: int, model_name: str) -> ModelReply:
     if isinstance(answer, str):
         return ModelReply(text=well_formed(answer))
     if not isinstance(answer, ModelReply):
-        answer = ModelReply(tool_calls=_tool_calls(answer, model_name))
+        calls = enumerate(_tool_calls(answer, model_name))
+        return ModelReply(tool_calls=[_request_of(call, f"call_{index}_{number}") for number, call in calls])
     requests = list(answer.tool_calls)
     for number, request in enumerate(requests):
         if not request.id:
             requests[number] = request.model_copy(update={"id": f"call_{index}_{number}"})
     texts = well_formed({"text": answer.text, "reasoning": answer.reasoning})
     return answer.model_copy(update={**texts, "tool_calls": requests})
+
+
+def _request_of(call: ToolCall, default_id: str) -> ToolRequest:
+    return ToolRequest(id=call.id or default_id, name=call.name, input=well_formed(call.input))
 
 
 def _tool_calls(answer: object, model_name: str) -> list[ToolCall]:
@@ -205,6 +214,8 @@ async def ask(model: Model, request: ModelRequest, on_text: Callable[[str], None
 
 def is_generator(function: object) -> bool:
     function = without_partial(function)
+    if not callable(function):
+        return False
     return inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
 
 
@@ -240,7 +251,7 @@ def _no_recording(what: object) -> ConfigError:
 
 
 def _live_model(model: Model) -> Model:
-    if is_forced() and isinstance(model, RemoteModel):
+    if is_forced() and is_remote(model):
         raise _no_recording(model.name)
     return model
 

@@ -220,7 +220,7 @@ async def test_deliveries_that_an_outage_has_used_up_make_no_dead_letter(own_ser
         run, connection = book.start(order, 1), book.core.connection
 
         async def used_up():
-            await connection.ensure_consumer(HISTORY, DURABLE, subject=connection.names.history(">"), ack_wait=1)
+            await connection.ensure_consumer(HISTORY, DURABLE, subject=connection.names.event("*"), ack_wait=1)
             puller = await connection.pull(HISTORY, DURABLE)
             for _ in range(MAX_DELIVERED):
                 await (await puller.fetch(1, DEADLINE))[0].nak()

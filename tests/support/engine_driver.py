@@ -73,7 +73,7 @@ class Holder:
         event = event_of(record)
         for number in range(repeat):
             await self.connection.publish(
-                self.connection.names.history(self.run), event.encode(), msg_id=None if number else event.message_id
+                self.connection.names.event(self.run), event.encode(), msg_id=None if number else event.message_id
             )
         return event
 

@@ -34,7 +34,7 @@ from agentbook.models import Model, ScriptedModel, ToolSpec, as_model
 from agentbook.models.api_keys import redact_environment
 from agentbook.models.context_window import MAX_RESULT_CHARACTERS, HistoryHook, KeepRecent
 from agentbook.models.messages import FINAL_ANSWER
-from agentbook.models.model import FunctionModel, ModelLike, RemoteModel, answering
+from agentbook.models.model import FunctionModel, ModelLike, answering, is_remote
 
 if TYPE_CHECKING:
     from agentbook.views.graph.agent_outline import AgentOutline, ToolOutline
@@ -372,7 +372,7 @@ class Agent(BaseAgent):
 
     def prepare(self, redactor: Redactor) -> None:
         model = answering(self.model)
-        if isinstance(model, RemoteModel):
+        if is_remote(model):
             model.check()
         if isinstance(self.model, ScriptedModel):
             return
@@ -384,7 +384,7 @@ class Agent(BaseAgent):
         found: dict[str, str] = {}
         for model in self.models({}):
             found |= credentials_of(getattr(model, "settings", None))
-        if isinstance(self.model, RemoteModel):
+        if is_remote(self.model):
             found |= self.model.secrets()
         return found
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -55,7 +55,8 @@ from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.journal.records import ErrorInfo, FailedRequest, ToolIntent, timestamp
 from agentbook.durable.journal.tool_results import as_written
 from agentbook.durable.journal.workflow_records import NamedRecords
-from agentbook.durable.runs.inputs import MODES, Placed, has_any
+from agentbook.durable.runs.inputs import MODES, Placed, unread
+from agentbook.durable.runs.write_notices import empty_queues
 from agentbook.history.run_history import History
 from agentbook.models import (
     AssistantMessage,
@@ -71,7 +72,7 @@ from agentbook.models.context_window import truncated
 from agentbook.models.messages import FINAL_ANSWER, ToolRequest, TruncatedReply, from_state, to_state
 from agentbook.models.model import ToolOrigin, answering, report_reply, requesting_for
 from agentbook.models.model import ask as ask_model
-from agentbook.models.plain_values import Sent, of_stored
+from agentbook.models.plain_values import Sent, as_sent, of_stored
 from agentbook.models.retries_and_fallbacks import exhausted_error, following
 
 _INVALID = "Invalid final answer: "
@@ -84,6 +85,7 @@ _NO_EFFECT = TOOL.defaults._replace(replay="safe", read_only=True)
 async def agent_turn(turn: Turn, agent: Agent, sub_agents: SubAgents) -> None:
     """Execute one turn of an agent. The checkpoint is the conversation: ``{"messages": [...]}``."""
     turn.redactor.learn(agent.secrets)
+    asyncio.get_running_loop().call_soon(_convert_ahead, turn.claim.kept_fold(turn.task.place))
     may_have_inputs = await _claim_and_check_inputs(turn)
     journal = await turn.journal()
     if turn.task.snapshot.saga and None in journal.writer.fold.facts.failed:
@@ -140,15 +142,28 @@ async def agent_turn(turn: Turn, agent: Agent, sub_agents: SubAgents) -> None:
 async def _claim_and_check_inputs(turn: Turn) -> bool:
     """Claim the journal. Return False if the turn certainly starts without an input.
 
-    Most runs never get one, and this finds out in the round trip of the claim.
+    Most turns get none. If the queue must be read to find that out, the read shares the round trip of the claim.
     """
-    checking = asyncio.create_task(has_any(turn.connection, turn.run, turn.task.place.step))
+    check = partial(unread, turn.connection, turn.run, turn.task.place.step)
+    if turn.run in empty_queues(turn.connection).runs():
+        inputs = await turn.inputs()
+        return inputs.may_be_replayed or bool(await check())  # a notice may have arrived with the claim's ack
+    checking = asyncio.create_task(check())
     try:
         inputs = await turn.inputs()
-        is_stored = await checking
+        return bool(await checking) or inputs.may_be_replayed
     finally:
         checking.cancel()
-    return is_stored or inputs.may_be_replayed
+
+
+def _convert_ahead(fold: Fold | None) -> None:
+    """Fill the caches of the previous turn's messages, while the server stores this turn's claim."""
+    if fold is None or fold.state is None:
+        return
+    with suppress(Exception):  # the turn repeats a conversion that has failed, and reports its error
+        messages, _ = _conversation(fold, None)
+        for message in messages:
+            as_sent(message)
 
 
 def _count_replies(messages: Sequence[Message]) -> int:
@@ -159,9 +174,9 @@ def _request(turn: Turn, agent: Agent, messages: list[Message], removed: int) ->
     output = None if agent.output is None else agent.output.spec.name
     instructions = instructions_in(turn.task.snapshot.fork, turn.run, agent.instructions)
     tools = agent.specs(turn.claim.writer.fold.run_state.initial)
-    return ModelRequest.model_construct(  # validating the whole conversation again would slow down every turn
-        system=instructions, messages=[*messages], tools=tools, output=output, removed_replies=removed
-    )
+    request = ModelRequest(output=output, removed_replies=removed, messages=[], tools=[])
+    # Validating the whole conversation again would slow down every turn.
+    return codec.replaced(request, {"system": instructions, "messages": [*messages], "tools": tools})
 
 
 def _prepared_calls(
@@ -494,7 +509,7 @@ async def _ask_model(model: Model, request: ModelRequest, on_text: Callable[[str
 
 
 def _usage(response: object) -> dict[str, JsonValue] | None:
-    return ModelReply.model_validate(response).usage
+    return cast("dict[str, Any]", response)["usage"]
 
 
 def calls_of(agent: Agent, reply: ModelReply) -> list[ToolRequest]:

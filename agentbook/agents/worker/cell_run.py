@@ -37,6 +37,7 @@ from agentbook.durable.runs import storage
 from agentbook.durable.runs.answers import AwaitedAnswers
 from agentbook.durable.runs.liveness import Holder, superseded
 from agentbook.durable.runs.snapshots import MAIN_STEP, RunSnapshot
+from agentbook.durable.runs.write_notices import stored_cancellation
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.messages import Message
 from agentbook.jetstream.client.outages import be_patient
@@ -203,6 +204,8 @@ class HeldCell:
 
         probes = await connection.subscribe(connection.names.holder(self.run, MAIN_STEP), self._answer)
         cancellations = await connection.subscribe(connection.names.cancel(self.run), on_cancel)
+        unannounced = asyncio.create_task(stored_cancellation(connection, self.run))
+        unannounced.add_done_callback(lambda _: check_now.set())
         try:
             while True:
                 with contextlib.suppress(JournalUnavailable):
@@ -214,6 +217,7 @@ class HeldCell:
                         await check_now.wait()
                 check_now.clear()
         finally:
+            unannounced.cancel()
             await probes.close()
             await cancellations.close()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -11,8 +10,8 @@ from agentbook.agents.worker.forks import RunScope
 from agentbook.agents.worker.turn import Turn
 from agentbook.durable.journal.reader import FoldCache
 from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.runs.engine import Engine
 from agentbook.durable.runs.snapshots import Fork
-from agentbook.durable.runs.storage import Versioned
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.outages import be_patient
 
@@ -28,7 +27,7 @@ class Loops:
         book: The book's id, used for liveness probes.
         cache: The folds of recently written journals. User loop only.
         waiting: By run id, the turns whose code is suspended in this process. User loop only.
-        share_snapshot: Gives the book's engine a snapshot that a holder has saved (`Engine.keep`). Thread-safe.
+        engine: The book's engine, even if that is not running. Service loop only.
     """
 
     service: Connection
@@ -38,7 +37,7 @@ class Loops:
     redactor: Redactor
     cache: FoldCache = field(default_factory=FoldCache)
     waiting: dict[str, Turn] = field(default_factory=dict[str, Turn])
-    share_snapshot: Callable[[Versioned], object] | None = None
+    engine: Engine | None = None
 
 
 class Within(NamedTuple):

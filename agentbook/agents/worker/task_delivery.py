@@ -54,12 +54,12 @@ from agentbook.durable.journal.fenced_writer import Place, Writer, fenced_by
 from agentbook.durable.journal.records import Record
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.consumer import SERVER_ERRORS
-from agentbook.durable.runs.continuing import publish_missing_event
-from agentbook.durable.runs.dispatching import dispatch_of
+from agentbook.durable.runs.dispatching import dispatch_of, ensure, publish_missing_event
 from agentbook.durable.runs.events import Dispatch
 from agentbook.durable.runs.liveness import FencedNotice, Superseded, superseded
 from agentbook.durable.runs.snapshots import RunSnapshot, StopRequest
 from agentbook.durable.runs.storage import Versioned, input_of
+from agentbook.durable.runs.write_notices import stored_cancellation
 from agentbook.jetstream.client.outages import be_patient
 
 log = logging.getLogger(__name__)
@@ -126,9 +126,12 @@ class TaskDelivery:
 
     def cancel(self) -> None:
         """Cancel the handler because its run has ended."""
-        self._interrupt(CancelSignal(f"Run {self.run} was cancelled or has ended."))
+        if not isinstance(self._signal, CancelSignal):  # a second cancellation would cut the code's cleanup short
+            self._interrupt(CancelSignal(f"Run {self.run} was cancelled or has ended."))
 
     async def supersede(self, later: Superseded) -> None:
+        if later.rolling_back and self._signal is not None:
+            return
         if (later.iteration, later.attempt) > (self.dispatch.iteration, self.dispatch.attempt):
             stale = Stale(f"Run {self.run} has moved on to turn {later.iteration + 1}, attempt {later.attempt}.")
             grace = self._settings.grace_period if later.rolling_back else 0
@@ -137,6 +140,16 @@ class TaskDelivery:
             current = await storage.load(self._loops.service, self.run)
             if current is not None:
                 self._release_for_stop(current.snapshot)  # the notice alone may belong to an earlier answer
+
+    async def _watch_for_cancellation(self) -> None:
+        """Act on a cancellation whose announcement is late or lost."""
+        run = await stored_cancellation(self._loops.service, self.run)
+        if run is None:
+            return
+        if run.ended:
+            self.cancel()
+        else:
+            await self.supersede(Superseded(iteration=run.step.iteration, attempt=run.step.attempt, rolling_back=True))
 
     def _release_for_stop(self, run: RunSnapshot) -> None:
         """Release the task if the user has stopped the answer since it was taken. The next delivery ends the answer."""
@@ -149,10 +162,13 @@ class TaskDelivery:
         if not is_redelivery:
             if not handed and await self._router.host_takes_it():
                 return Settlement.LEAVE
-            # No flush is needed: the reply to the following read confirms the subscription.
+            # No flush is needed: the subscription leaves before the claim, whose write takes much longer.
             await self._probes.answer(lambda: self._turn, wait=False)
 
-        current = await storage.load(self._loops.service, self.run)
+        created = storage.just_created(self._loops.service, self.run)
+        current = created or await storage.load(self._loops.service, self.run)
+        if current is not None and current.snapshot.status == "completed":
+            await ensure(self._loops.service, current)  # its holder may have died just after the save
         if current is None or self._message.is_done(current.snapshot):
             return Settlement.ACK
         follows_other_holder = self._catch_up_with(current.snapshot)
@@ -160,7 +176,7 @@ class TaskDelivery:
         code = await self._code_for(current, handed)
         if isinstance(code, Settlement):
             return code
-        current = await self._use_code(code, current)
+        current = await self._use_code(code, current, is_noted=created is not None)
 
         if is_redelivery:
             if await self._probes.held_elsewhere(self._loops.service):
@@ -192,12 +208,13 @@ class TaskDelivery:
         """Return the code for the task, or how to settle it. A remote delivery brings its own code."""
         return await self._router.code_for(current, handed)
 
-    async def _use_code(self, code: Runnable, current: Versioned) -> Versioned:
+    async def _use_code(self, code: Runnable, current: Versioned, *, is_noted: bool) -> Versioned:
+        """Choose the code, and note it in the snapshot. `is_noted` if this book's start has only just done that."""
         run = current.snapshot
         edited = self._known.switch_if_due(run)
         self._code = edited or code
         self._registration = registration_of(self._code)
-        if run.by_name:
+        if run.by_name or (is_noted and edited is None and code is self._known.own(run)):
             return current
         noted, self._changed = await self._router.note_code(current, self._code, is_edited=edited is not None)
         return noted
@@ -220,11 +237,15 @@ class TaskDelivery:
 
     async def _with_heartbeats(self, current: Versioned, every: float, follows_other_holder: bool) -> Settlement:
         beating = asyncio.create_task(self._heartbeats(every), name=f"heartbeat {self.run}")
+        watching = asyncio.create_task(self._watch_for_cancellation(), name=f"cancellation {self.run}")
         try:
-            return await self._run_turns(current, follows_other_holder)
+            settlement = await self._run_turns(current, follows_other_holder)
+            await self._continuation.completed()
+            return settlement
         finally:
             # Stop heartbeats first: one sent after the outcome could extend a successor's delivery.
             beating.cancel()
+            watching.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await beating
             # Without a journal, the engine may drop that event: an earlier one can have ended the turn.

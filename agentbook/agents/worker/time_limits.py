@@ -16,13 +16,13 @@ from agentbook.agents.worker.turn import Turn
 from agentbook.base.errors import HaltSignal
 from agentbook.durable.calls.debugging import debugged_time
 from agentbook.durable.journal.fenced_writer import Writer
-from agentbook.durable.journal.records import Commit, Pause
+from agentbook.durable.journal.records import Commit, Pause, timestamp
 from agentbook.durable.runs import control, storage
 from agentbook.durable.runs.events import Dispatch
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.timers import now_of
 from agentbook.durable.runs.transitions import out_of_time, overrun_of, timeout_error
-from agentbook.durable.runs.wake_conditions import later, time_limit
+from agentbook.durable.runs.wake_conditions import time_limit
 from agentbook.jetstream.client.connection import Connection
 
 _POLL_INTERVAL = 0.02
@@ -35,12 +35,12 @@ class Stopwatch:
         self._connection = connection
         self._slots = None if turn is None else turn.budget.slots
         self._lost_before = self._lost()
-        self._started = now_of(connection)
+        self._started = connection.clock.now()
 
     @property
     def started(self) -> str:
         """The start time (RFC 3339 UTC), moved forward by the time in which the holder was unable to work."""
-        return later(self._started, self._lost() - self._lost_before)
+        return timestamp(self._started + timedelta(seconds=self._lost() - self._lost_before))
 
     def _lost(self) -> float:
         lost = self._connection.server_clock.lost() + debugged_time.seconds

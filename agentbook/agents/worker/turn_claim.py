@@ -12,7 +12,8 @@ from agentbook.base.errors import AgentbookError, Signal
 from agentbook.durable.calls.journal_services import JournalServices
 from agentbook.durable.calls.positional.claiming import JournalRequest, open_journal, reopen_journal
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
-from agentbook.durable.journal.fenced_writer import Writer
+from agentbook.durable.journal.fenced_writer import Place, Writer
+from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.reader import FoldCache
 from agentbook.durable.journal.records import Pause
 from agentbook.durable.journal.redaction import LocalRedactor, Redactor
@@ -97,6 +98,10 @@ class TurnClaim:
         """Spare the next claim in this process a read of the journal."""
         writer = self.writer
         self._cache.keep(writer.place.run, writer.place.step, writer.fold)
+
+    def kept_fold(self, place: Place) -> Fold | None:
+        """Return the fold that the previous turn has kept in this process. The claim may find it outdated."""
+        return self._cache.peek(place.run, place.step)
 
     def rest(self) -> None:
         """Remember only where the journal has paused."""

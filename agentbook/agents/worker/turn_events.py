@@ -18,8 +18,8 @@ from agentbook.durable.runs.events import StepEvent, StepEventType, event_of
 from agentbook.durable.runs.storage import store
 from agentbook.jetstream.client.streams import JOURNAL
 
-ContinueHere = Callable[[StepEvent], Awaitable[bool]]
-"""Is offered a turn's event first. Returns True if the holder has applied and published the event itself."""
+ContinueHere = Callable[[Commit, StepEvent], Awaitable[bool]]
+"""Is offered a turn's commit and its event first. Returns True if the holder's process applies and publishes it."""
 
 
 class TurnEvents:
@@ -69,13 +69,12 @@ class TurnEvents:
         assert journal is not None, "a record that ends a turn has a claim"
         await report_warnings(journal)
         event = event_of(record)
-        if self._continue_here is not None and await self._continue_here(event):
+        if isinstance(record, Commit) and self._continue_here is not None and await self._continue_here(record, event):
             self.outcome = event.type
         else:
             await self._publish(event, event.encode())
+            failpoint("after_event" if isinstance(record, Commit) else "after_pause_event", record.iteration)
         self.ended = True
-        reached = "after_event" if isinstance(record, Commit) else "after_pause_event"
-        failpoint(reached, record.iteration)
         if not isinstance(record, Commit) or record.action in ("continue", "fail"):
             # Only an unfinished run's journal is opened again.
             self._claim.keep_fold()
@@ -125,7 +124,7 @@ class TurnEvents:
     async def _publish(self, event: StepEvent, data: bytes) -> None:
         await store(
             self._connection,
-            self._connection.names.history(event.run),
+            self._connection.names.event(event.run),
             data,
             what=f"the event {event.type} of run {event.run}",
             msg_id=event.message_id,

@@ -9,6 +9,9 @@ This package is internal. Import public names from `agentbook`.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import TypeVar
+
 import pydantic
 
 from agentbook.base.codec.canonical_json import canonical, digest, equal
@@ -26,6 +29,7 @@ __all__ = [
     "equal",
     "is_tabular",
     "plain",
+    "replaced",
     "same",
     "shown",
     "untrusted",
@@ -36,3 +40,18 @@ _PYDANTIC_VERSION = tuple(map(int, pydantic.VERSION.split(".")[:2]))
 
 DEFER_BUILD = _PYDANTIC_VERSION >= (2, 14)
 """Whether models are built on first use, which shortens the import. Before pydantic 2.14 that is not thread-safe."""
+
+M = TypeVar("M", bound=pydantic.BaseModel)
+
+
+def replaced(model: M, changes: Mapping[str, object]) -> M:
+    """Like ``model.model_copy(update=changes)`` at twice the speed, for a model without extra or private fields."""
+    copy = object.__new__(type(model))
+    state = {
+        "__dict__": {**model.__dict__, **changes},
+        "__pydantic_fields_set__": model.__pydantic_fields_set__.union(changes),
+        "__pydantic_extra__": None,
+        "__pydantic_private__": None,
+    }
+    copy.__setstate__(state)  # as pickle does
+    return copy

@@ -13,7 +13,7 @@ import math
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TypeVar, overload
+from typing import TypeVar, cast
 
 from pydantic_core import to_json
 
@@ -36,13 +36,13 @@ from agentbook.durable.journal.payloads import spill, store_value
 from agentbook.durable.journal.records import (
     Claim,
     Commit,
+    Draft,
     KeyRevoked,
     Pause,
     Purged,
     Record,
     Replaced,
     Resolution,
-    StepDraft,
     StepRuling,
     StepSkipped,
     decode,
@@ -90,9 +90,8 @@ _LOCAL_KNOWLEDGE = _RESULTS | {"tool.intent", "step.attempt"}
 _SMALLEST_MEMO = 32 * 1024
 """Below this many bytes, reading the records is faster than reading and verifying a memo."""
 
-_JUST_NOW = 0.0005
-"""Seconds after a confirmed write in which no other process can have read the journal and claimed it."""
-
+JUST_NOW = 0.005
+"""Seconds for which a confirmed write replaces a read: enough to build the request that follows a claim."""
 
 _HEADERS = 1024
 
@@ -115,7 +114,7 @@ class _Pending:
         read: the record as a replay will read it, including its large values.
     """
 
-    record: Record | StepDraft
+    record: Record | Draft[Record]
     n: int
     data: bytes
     read: Record
@@ -169,7 +168,7 @@ class Writer:
         self._stored_at = -math.inf
         self._ended = ""
         self._pending: _Pending | None = None
-        self._orphaned: tuple[tuple[Record | StepDraft, str, LocalRedactor], ...] = ()
+        self._orphaned: tuple[tuple[Record | Draft[Record], str, LocalRedactor], ...] = ()
         self._sending: asyncio.Task[None] | None = None
         self._outcomes_in_flight = 0
         self._lock = asyncio.Lock()
@@ -205,11 +204,7 @@ class Writer:
         self.ended_by = self.ended_by or signal
         return self.ended_by
 
-    @overload
-    async def append(self, record: R, *, what: str = ..., before: Before = ...) -> R: ...
-    @overload
-    async def append(self, record: StepDraft, *, what: str = ..., before: Before = ...) -> Record: ...
-    async def append(self, record: Record | StepDraft, *, what: str = "a record", before: Before = None) -> Record:
+    async def append(self, record: R | Draft[R], *, what: str = "a record", before: Before = None) -> R:
         """Add the envelope to a record, append it at this writer's tail, and return it as stored.
 
         A patient task (internals/journal.md, Outages) waits out an unavailable server or a full stream.
@@ -231,7 +226,7 @@ class Writer:
                     await self._check_writable()
                     if before is not None:
                         await before()
-                    return await self._append(record, what)
+                    return cast("R", await self._append(record, what))
                 except TailMoved:
                     raise self.end(await self.fenced_signal()) from None
         except asyncio.CancelledError:
@@ -260,7 +255,7 @@ class Writer:
         finally:
             self._sending = None
 
-    def _keep(self, record: Record | StepDraft, what: str) -> None:
+    def _keep(self, record: Record | Draft[Record], what: str) -> None:
         """Queue a result whose caller was cancelled before sending it. The writer's next operation stores it."""
         if record.kind in _RESULTS and (self._pending is None or self._pending.record is not record):
             self._orphaned += ((record, what, self.redactor),)
@@ -317,7 +312,7 @@ class Writer:
 
     async def append_claim(
         self,
-        claim: Claim | Resolution | StepRuling | StepSkipped | KeyRevoked | Replaced | Purged,
+        claim: Claim | Draft[Claim] | Resolution | StepRuling | StepSkipped | KeyRevoked | Replaced | Purged,
         *,
         what: str = "the claim",
         ttl: str | None = None,
@@ -332,7 +327,7 @@ class Writer:
         self._invalidate_parent_cache()
         return record
 
-    async def claim_again(self, claim: Claim, claim_id: str) -> None:
+    async def claim_again(self, claim: Claim | Draft[Claim], claim_id: str) -> None:
         """Append a new claim for code that has been waiting in this process. Raises as `append_claim` does."""
         async with self._lock:
             self.claim = claim_id
@@ -359,7 +354,7 @@ class Writer:
             await self.parent.confirm_held()
         if self._orphaned:
             await self.decide_pending()
-        just_confirmed = asyncio.get_running_loop().time() - self._stored_at <= _JUST_NOW
+        just_confirmed = asyncio.get_running_loop().time() - self._stored_at <= JUST_NOW
         if not just_confirmed or self._pending or self._ended or self.ended_by:
             await self._confirm()
 
@@ -441,7 +436,7 @@ class Writer:
                 finally:
                     self._orphaned = self._orphaned[1:]
 
-    def _encoded(self, record: Record | StepDraft, at: str) -> bytes:
+    def _encoded(self, record: Record | Draft[Record], at: str) -> bytes:
         place = self.place
         envelope = {
             "run": place.run,
@@ -454,7 +449,7 @@ class Writer:
         }
         return record.encode_with(envelope)
 
-    async def _append(self, record: Record | StepDraft, what: str, ttl: str | None = None) -> Record:
+    async def _append(self, record: Record | Draft[Record], what: str, ttl: str | None = None) -> Record:
         redactor = self.redactor
         plain = self._encoded(record, timestamp(self.clock.now()))
         whole = redactor.encoded(plain)
@@ -494,7 +489,7 @@ class Writer:
         if pending.n == 0:
             life = self._connection.server_instance
             headers = {SERVER: life} if life else {}
-            if self._takes_over(pending.record):
+            if self._takes_over(pending.read):
                 headers[TAKEOVER] = "1"
         tries = self._connection.api.tries(self._deadline)
         async for remaining in tries:
@@ -531,7 +526,7 @@ class Writer:
             f"{last}. The run is retried when the server is available."
         )
 
-    def _takes_over(self, record: Record | StepDraft) -> bool:
+    def _takes_over(self, record: Record) -> bool:
         holder = self.fold.holder
         interrupted = holder is not None and self.fold.closed_by is None and holder.attempt == self.place.attempt
         return interrupted and self.parent is None and isinstance(record, Claim) and not record.in_place

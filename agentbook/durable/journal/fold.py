@@ -19,6 +19,7 @@ from typing import Any
 
 from pydantic import JsonValue
 
+from agentbook.base import codec
 from agentbook.base.ids import call_key, step_key
 from agentbook.base.usage import Spent, spent_by
 from agentbook.durable.journal.checkpoints import StoredState, restore, store
@@ -374,7 +375,7 @@ class Fold:
 
     def _commit(self, record: Commit, past: PastAttempt) -> None:
         # The fold holds the state itself, so drop the commit's copy.
-        stripped = record.model_copy(update={"state": None, "output": None})
+        stripped = codec.replaced(record, {"state": None, "output": None})
         past.commit = stripped
         self.closed_by = stripped
         if not record.advancing:

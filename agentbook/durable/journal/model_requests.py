@@ -78,6 +78,8 @@ def parts_of(request: object) -> list[RequestPart]:
 
 def without_credentials(settings: Mapping[str, object]) -> dict[str, Any]:
     """Return settings as plain JSON, without HTTP headers and credentials at any depth."""
+    if not settings:
+        return {}
     return CredentialFinder(keeps_headers=False).body(_as_json(dict(settings)))
 
 
@@ -131,8 +133,12 @@ def with_references(item: JsonValue, values: Values) -> JsonValue:
     """Replace each field of a message or other item by a reference, if `values` has one for it."""
     if not isinstance(item, dict) or not values:
         return item
-    found = ((name, values.get(_key(to_json(field)))) for name, field in item.items() if field)
-    references: dict[str, JsonValue] = {name: {SAME: [*reference]} for name, reference in found if reference}
+    references: dict[str, JsonValue] = {}
+    for name, field in item.items():
+        data = to_json(field) if field else b""
+        reference = values.get(_key(data)) if len(data) >= _SHORTEST_SHARED else None
+        if reference is not None:
+            references[name] = {SAME: [*reference]}
     return item | references
 
 

@@ -90,6 +90,9 @@ class FoldCache(RunCache[tuple[str, str], Fold]):
     def keep(self, run: str, step: str, fold: Fold) -> None:
         self.put((run, step), fold, waits=isinstance(fold.closed_by, Pause))
 
+    def peek(self, run: str, step: str) -> Fold | None:
+        return self._working.get((run, step))
+
     def take(self, run: str, step: str, tail: int) -> Fold | None:
         """Remove and return the cached fold if it ends at `tail`. The caller then owns it."""
         fold = self.pop((run, step))
@@ -97,7 +100,7 @@ class FoldCache(RunCache[tuple[str, str], Fold]):
 
     def take_continued(self, run: str, step: str, commit: int | None) -> Fold | None:
         """Like `take`, but only for a fold that ends with the `commit` of a turn that another turn follows."""
-        fold = self._working.get((run, step))
+        fold = self.peek(run, step)
         if fold is None:
             return None
         last = fold.closed_by

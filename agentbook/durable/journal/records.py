@@ -7,9 +7,10 @@ stored format and never change.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, ClassVar, Literal, Self, cast, get_args
+from typing import Any, ClassVar, Generic, Literal, Self, TypeVar, cast, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, ValidationError, model_validator
 from pydantic_core import PydanticSerializationError, from_json, to_json
@@ -223,11 +224,7 @@ class Envelope(Part, frozen=True):
             "at": at,
             "seq": seq,
         }
-        # Copy the way pickle does. `model_copy` is twice as slow, and this runs for every record.
-        stamped = object.__new__(type(self))
-        state = {"__dict__": self.__dict__ | envelope, "__pydantic_fields_set__": self.model_fields_set.union(envelope)}
-        stamped.__setstate__({**state, "__pydantic_extra__": None, "__pydantic_private__": None})
-        return stamped
+        return codec.replaced(self, envelope)
 
     def encode_with(self, envelope: dict[str, Any]) -> bytes:
         """Serialize the record with the fields of its envelope, which are the arguments of `stamped`."""
@@ -900,28 +897,39 @@ FENCING = ("claim", "resolution", "step.ruling", "step.skipped", "key.revoked", 
 """The record kinds that may carry a new claim id, which fences all earlier writers of the journal."""
 
 
-@dataclass(slots=True)
-class StepDraft:
-    """A step record's fields as JSON, which a writer accepts in place of the model.
+R_co = TypeVar("R_co", bound=Record, covariant=True)
 
-    The writer validates every record by reading it back, so building a model first would waste 5% of a step's time.
+_KINDS = {model: str(kind) for kind, model in _MODELS.items()}
+_JSON_TYPES = frozenset({type(None), bool, int, float, str, list, dict})
+_DICTS_OF_MODELS = frozenset({"changed", "initial"})
+
+
+@dataclass(frozen=True, slots=True)
+class Draft(Generic[R_co]):
+    """The JSON of a record without its envelope, which a writer accepts in place of the model.
+
+    The writer validates every record by reading it back, so the model of a frequent record is built only then.
     """
 
-    kind: Literal["step.attempt", "step.value"]
+    model: type[R_co]
+    kind: str
     data: bytes
 
     def encode_with(self, envelope: dict[str, Any]) -> bytes:
         return b"%b,%b" % (to_json({"v": FORMAT_VERSION, "kind": self.kind, **envelope})[:-1], self.data[1:])
 
-    def read_back(self, data: bytes) -> Record:
-        return _MODELS[self.kind].read_back(data)
+    def read_back(self, data: bytes) -> R_co:
+        return cast("R_co", self.model.read_back(data))
 
 
-def step_record(kind: Literal["step.attempt", "step.value"], fields: dict[str, object]) -> Record | StepDraft:
-    """Serialize `fields` into a `StepDraft`, or build the full model if they include a `Role`, which is not JSON."""
-    if "role" in fields:
-        return _MODELS[kind].model_validate(fields)
-    return StepDraft(kind, to_json(fields))
+def draft(model: type[R_co], fields: dict[str, object]) -> R_co | Draft[R_co]:
+    """Serialize a record's fields. If they are not plain JSON, build the model, whose `encode` deals with that."""
+    if _JSON_TYPES.issuperset(map(type, fields.values())) and _DICTS_OF_MODELS.isdisjoint(fields):
+        with suppress(PydanticSerializationError):
+            data = to_json(fields)
+            if b"NaN" not in data and b"Infinity" not in data:
+                return Draft(model, _KINDS[model], data)
+    return cast("R_co", model.model_validate(fields))
 
 
 def usage_in(record: Record) -> dict[str, JsonValue] | None:

@@ -34,7 +34,7 @@ from agentbook.durable.journal.records import (
     StepValue,
     Timer,
     TimerFired,
-    step_record,
+    draft,
 )
 from agentbook.durable.journal.tool_results import error_info, errors_in
 
@@ -93,10 +93,9 @@ class NamedRecords:
 
     async def _append_intent(self, name: str, metadata: Metadata, saga: str | None, before: Before) -> StepAttempt:
         record = await self.writer.append(
-            step_record("step.attempt", {"name": name, "replay": "unsafe", **metadata, **_present(saga=saga)}),
+            draft(StepAttempt, {"name": name, "replay": "unsafe", **metadata, **_present(saga=saga)}),
             before=before,
         )
-        assert isinstance(record, StepAttempt)
         failpoint("after_step_attempt", record.iteration, name)
         return record
 
@@ -109,10 +108,9 @@ class NamedRecords:
     ) -> StepValue:
         """Record a step's return value. Pass `metadata` if the step has no intent."""
         record = await self.writer.append(
-            step_record("step.value", {"name": name, "value": value, **(metadata or {}), **_present(saga=saga)}),
+            draft(StepValue, {"name": name, "value": value, **(metadata or {}), **_present(saga=saga)}),
             what=f"the value of step {name}",
         )
-        assert isinstance(record, StepValue)
         failpoint("after_step_value", record.iteration, name)
         return record
 

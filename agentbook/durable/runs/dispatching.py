@@ -16,19 +16,19 @@ from agentbook.base.errors import JournalError, LimitReached, ResumeHalt
 from agentbook.base.ids import run_of
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.reader import FoldCache, read_fold
-from agentbook.durable.journal.records import Overrun, Pause
+from agentbook.durable.journal.records import Commit, Overrun, Pause, decode
 from agentbook.durable.journal.repeated_calls import earlier_calls
 from agentbook.durable.journal.unknown_outcomes import halt_pause, open_halts, start_of
 from agentbook.durable.runs.children import cancel_children, cancel_started
-from agentbook.durable.runs.events import Dispatch, RunEvent
+from agentbook.durable.runs.events import Dispatch, RunEvent, event_of
 from agentbook.durable.runs.inputs import settle_committed, settle_ended
 from agentbook.durable.runs.liveness import Superseded
 from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
-from agentbook.durable.runs.storage import Versioned, fold_of, store
+from agentbook.durable.runs.storage import Versioned, fold_of, publish_event, store
 from agentbook.durable.runs.timers import arm_timers, cancel_timers
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.refusals import SubjectFull
-from agentbook.jetstream.client.streams import HISTORY, TASKS
+from agentbook.jetstream.client.streams import HISTORY, JOURNAL, TASKS
 
 _END: dict[str, Literal["run.completed", "run.failed", "run.cancelled", "run.aborted"]] = {
     "completed": "run.completed",
@@ -111,16 +111,34 @@ async def _publish_end(connection: Connection, run: RunSnapshot, new: bool) -> N
         reason = run.final.reason if run.final else None
         await connection.send(connection.names.cancel(run.run), json.dumps({"reason": reason}).encode())
     event = RunEvent(type=kind, run=run.run, status=run.status)
-    if not new and await in_history(connection, run.run, event.message_id):
-        return
+    if not new:
+        if await in_history(connection, run.run, event.message_id):
+            return
+        if run.status == "completed":
+            await publish_missing_event(connection, run)
     await store(
         connection,
-        connection.names.history(run.run),
+        connection.names.event(run.run),
         event.encode(),
         what=f"the end of run {run.run}",
         msg_id=event.message_id,
         headers=tracing.headers(run.trace),
     )
+
+
+async def publish_missing_event(connection: Connection, run: RunSnapshot) -> None:
+    """Publish the event of the last accepted commit, if its holder stopped between the snapshot and the event."""
+    if run.driver != "worker" or run.step.turns == 0 or run.step.accepted_seq is None:
+        return
+    stored = await connection.at(JOURNAL, run.step.accepted_seq)
+    if stored is None:
+        return  # a claim or an audit reports the damage
+    record = decode(stored.data, stored.seq)
+    if not isinstance(record, Commit) or not record.advancing or record.wait is not None:
+        return
+    event = event_of(record)
+    if not await in_history(connection, run.run, event.message_id):
+        await publish_event(connection, event, run.trace, applied=True)
 
 
 async def in_history(connection: Connection, run: str, message_id: str) -> bool:

@@ -20,12 +20,11 @@ from pydantic import ValidationError
 from agentbook.base.failpoints import failpoint
 from agentbook.base.settings import Settings
 from agentbook.durable.journal.reader import RunCache
-from agentbook.durable.journal.records import timestamp
+from agentbook.durable.journal.records import Commit, timestamp
 from agentbook.durable.runs import control, early_answers, storage
 from agentbook.durable.runs.consumer import SERVER_ERRORS, Consumer, Source, nap
-from agentbook.durable.runs.continuing import APPLIED
 from agentbook.durable.runs.dispatching import ensure
-from agentbook.durable.runs.events import StepEvent
+from agentbook.durable.runs.events import StepEvent, event_of
 from agentbook.durable.runs.events import decode as decode_event
 from agentbook.durable.runs.inputs import EARLY, StoredInput, is_over, settle_late, waking_input
 from agentbook.durable.runs.periodic_repair import Reconciler
@@ -139,7 +138,7 @@ class Engine:
     async def _serve(self) -> None:
         subject = self._connection.names.subject
         sources = {
-            Source(HISTORY, DURABLE, subject("history", ">"), -1): self._on_event,
+            Source(HISTORY, DURABLE, self._connection.names.event("*"), -2): self._on_event,
             Source(TIMERS, f"{DURABLE}-timers", subject("wake", ">"), -2): self._on_timer,
             Source(INPUTS, f"{DURABLE}-inputs", subject("input", ">"), -3): self._on_input,
         }
@@ -186,9 +185,6 @@ class Engine:
         return delivery.delivered > MAX_DELIVERED and not (outages.seen or outages.recent)
 
     async def _on_event(self, run: str, delivery: Delivery) -> None:
-        if APPLIED in delivery.headers:
-            await delivery.ack()
-            return
         if self._is_poison(delivery):
             await self._dead_letter(run, delivery, "it was delivered too many times without being acknowledged")
             return
@@ -332,6 +328,27 @@ class Engine:
                     failpoint("after_save", current.snapshot.step.iteration)
                     await self._effects(current, saved, trigger)
                     return
+
+    async def complete(self, current: Versioned, commit: Commit, trace: str | None) -> None:
+        """Complete a run for a holder in this process, without waiting for the delivery of its event.
+
+        The holder must keep its task until this returns, so that a crash leads to a redelivery. If the engine is not
+        running, or the run has changed since `current`, the event is published for any engine.
+        """
+        event = event_of(commit)
+        self._cache.pop(event.run)
+        outcome = advance(current.snapshot, event, at=now_of(self._connection))
+        saved = None
+        with storage.sharing_commit(self._connection, commit):
+            if self._running and isinstance(outcome, Accepted):
+                saved = await storage.save(self._connection, outcome.snapshot, current.seq)
+            if saved is not None:
+                self.counts["accepted"] += 1
+                failpoint("after_save", event.iteration)
+            await storage.publish_event(self._connection, event, trace, applied=saved is not None)
+        failpoint("after_event", event.iteration)
+        if saved is not None:
+            await self._effects(current, saved, event)
 
     def keep(self, saved: Versioned) -> None:
         """Cache a snapshot that this process has just saved, to spare a read at the run's next event."""

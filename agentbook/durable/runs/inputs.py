@@ -57,6 +57,7 @@ from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.durable.runs.storage import compare_and_swap
 from agentbook.durable.runs.wake_conditions import MODES, Arrival, message_wakes
+from agentbook.durable.runs.write_notices import empty_queues
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.messages import Message
 from agentbook.jetstream.client.refusals import Stored
@@ -301,10 +302,18 @@ async def listed(connection: Connection, run: str, step: str, *, rare: bool = Fa
     raise JournalUnavailable(f"Cannot read all inputs of run {run}: a replica is lagging. Try again.")
 
 
-async def has_any(connection: Connection, run: str, step: str) -> bool:
-    """Return whether a run has an input, in any state."""
-    subject = connection.names.subject("input", run, step, "*")
-    return await connection.last(INPUTS, subject, rare=True) is not None
+async def unread(connection: Connection, run: str, step: str) -> list[StoredInput]:
+    """Return the inputs that are not placed yet, in submission order. Raises as `listed` does.
+
+    Claimed inputs are included, because the holder that claimed them may be fenced.
+    """
+    empty = empty_queues(connection).runs()
+    if run in empty:
+        return []
+    found = [item for item in await listed(connection, run, step, rare=True) if item.unread]
+    if not found:
+        empty.add(run)
+    return found
 
 
 async def received(connection: Connection, run: str, step: str) -> dict[str, JsonValue]:
@@ -460,6 +469,7 @@ async def _write(connection: Connection, new_input: StoredInput, expect: int) ->
     what = f"input {new_input.request_id} of run {new_input.run}"
     ttl = SETTLED_TTL if new_input.state in SETTLED else None
     seq = await compare_and_swap(connection, INPUTS, subject, new_input.encode(), expect, what=what, ttl=ttl)
+    empty_queues(connection).notice()  # a fork must find the inputs that it has copied, even if a notice is lost
     if seq is None:
         return None
     return new_input.model_copy(update={"seq": seq})
@@ -544,7 +554,7 @@ class Placement:
     ) -> list[InputPlaced]:
         new: list[InputPlaced] = []
         for current in queue:
-            if current.mode != mode or not current.unread:
+            if current.mode != mode:
                 continue
             if self._only is not None and current.request_id not in self._only:
                 continue
@@ -557,11 +567,11 @@ class Placement:
         return new
 
     async def _finish_recorded(self) -> list[StoredInput]:
-        """Mark inputs that the journal has as ``placed``, in case a crash prevented that. Return the other inputs."""
+        """Mark inputs that the journal has as ``placed``, in case a crash prevented that. Return the unread rest."""
         place = self._writer.place
         records = {record.request_id: record for record in self._records()}
         unrecorded: list[StoredInput] = []
-        for current in await listed(self._connection, place.run, place.step, rare=True):
+        for current in await unread(self._connection, place.run, place.step):
             record = records.get(current.request_id)
             if record is None:
                 unrecorded.append(current)
@@ -665,12 +675,8 @@ async def settle_late(connection: Connection, arrival: Arrival) -> None:
 
 
 async def queued(connection: Connection, run: str, step: str, modes: Collection[str]) -> list[tuple[str, str]]:
-    """Return the mode and id of each input of `modes` that is not placed yet.
-
-    Claimed inputs are included, because the holder that claimed them may be fenced.
-    """
-    found = await listed(connection, run, step)
-    return [(item.mode, item.request_id) for item in found if item.unread and item.mode in modes]
+    """Return the mode and id of each input of `modes` that is `unread`."""
+    return [(item.mode, item.request_id) for item in await unread(connection, run, step) if item.mode in modes]
 
 
 async def waking_input(connection: Connection, run: RunSnapshot) -> Arrival | None:

@@ -523,7 +523,7 @@ class RunSnapshot(_SnapshotPart):
 
     def with_step(self, **changes: object) -> RunSnapshot:
         """Return the run with fields of `step` replaced. The run's own status is not changed."""
-        return self.model_copy(update={"step": self.step.model_copy(update=changes)})
+        return codec.replaced(self, {"step": codec.replaced(self.step, changes)})
 
     def encode(self) -> bytes:
         # Omit defaults to keep the snapshot small. It is read and written on every turn.

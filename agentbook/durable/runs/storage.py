@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Mapping
 from contextlib import aclosing, contextmanager
 from dataclasses import dataclass
+from weakref import WeakKeyDictionary
 
 from pydantic import JsonValue
 from pydantic_core import from_json
@@ -24,6 +26,8 @@ from agentbook.base.errors import (
 )
 from agentbook.base.ids import FORMAT_VERSION, other_format
 from agentbook.durable.journal.block_steps import answers_in
+from agentbook.durable.journal.checkpoints import copied
+from agentbook.durable.journal.fenced_writer import JUST_NOW
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.payloads import filled, spilled, unspilled
 from agentbook.durable.journal.reader import look_at_fold
@@ -64,11 +68,34 @@ class Versioned:
 _saving: dict[tuple[Connection, str], asyncio.Future[Versioned | None]] = {}
 """The saves in flight, by connection and run id."""
 
+_created: WeakKeyDictionary[Connection, tuple[Versioned, float]] = WeakKeyDictionary()
+"""Each connection's newest run with the time of its creation, until the next save or cancellation of any run."""
+
+_commits: dict[tuple[Connection, int], Commit] = {}
+"""The last commits of the runs that are being completed, by connection and sequence."""
+
 
 async def create(connection: Connection, snapshot: RunSnapshot) -> Versioned | None:
     """Store a run's first snapshot, which reserves its id. Return None if the id is taken."""
     value = await spilled(connection, snapshot.run, snapshot.input, "the input")
     return await save(connection, snapshot.model_copy(update={"input": value}), 0)
+
+
+def note_created(connection: Connection, created: Versioned) -> None:
+    """Keep the first snapshot of a run whose id no other caller knows yet, for `just_created`."""
+    _created[connection] = created, time.monotonic()
+
+
+def just_created(connection: Connection, run: str) -> Versioned | None:
+    """Return a run's first snapshot if its write was confirmed a moment ago, so that a read would add nothing."""
+    created, at = _created.get(connection, (None, 0.0))
+    if created is None or created.snapshot.run != run or time.monotonic() - at > JUST_NOW:
+        return None
+    return created
+
+
+def forget_created(connection: Connection) -> None:
+    _created.pop(connection, None)
 
 
 async def with_input(connection: Connection, run: RunSnapshot) -> RunSnapshot:
@@ -239,6 +266,7 @@ async def save(
     subject = connection.names.run(snapshot.run)
     what = f"the snapshot of run {snapshot.run}"
     data = snapshot.encode()
+    forget_created(connection)
     key = (connection, snapshot.run)
     outcome = _saving[key] = asyncio.get_running_loop().create_future()
     saved = None
@@ -375,10 +403,23 @@ async def store(
         ) from error
 
 
-async def publish_event(connection: Connection, event: StepEvent, trace: str | None = None) -> None:
-    history = connection.names.history(event.run)
+async def publish_event(
+    connection: Connection, event: StepEvent, trace: str | None = None, *, applied: bool = False
+) -> None:
+    """Add an event to its run's history. Pass `applied` if the snapshot reflects it, so that no engine receives it."""
+    subject = connection.names.event(event.run, applied=applied)
     what = f"the event {event.type} of run {event.run}"
-    await store(connection, history, event.encode(), what=what, msg_id=event.message_id, headers=tracing.headers(trace))
+    await store(connection, subject, event.encode(), what=what, msg_id=event.message_id, headers=tracing.headers(trace))
+
+
+@contextmanager
+def sharing_commit(connection: Connection, commit: Commit) -> Generator[None]:
+    """Within this block, let `output_of` use a stored commit without reading it."""
+    _commits[connection, commit.seq] = commit
+    try:
+        yield
+    finally:
+        _commits.pop((connection, commit.seq), None)
 
 
 async def output_of(connection: Connection, run: RunSnapshot, read: Read = codec.decode) -> object:
@@ -389,6 +430,9 @@ async def output_of(connection: Connection, run: RunSnapshot, read: Read = codec
         return read(answers_in(fold.facts.records())[-1].value)
     if step.accepted_seq is None:
         return read(step.output)
+    shared = _commits.get((connection, step.accepted_seq))
+    if shared is not None:
+        return read(copied(shared.output))
     stored = await connection.at(JOURNAL, step.accepted_seq)
     record = None
     if stored is not None:

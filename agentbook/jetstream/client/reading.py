@@ -64,7 +64,7 @@ async def one(
         rare: The message usually does not exist. This skips the direct get, which cannot prove absence.
     """
     # A direct get is twice as fast, but any replica answers it, so it is authoritative only without a cluster.
-    standalone = bool(api.transport.info.get("jetstream")) and "cluster" not in api.transport.info
+    standalone = api.transport.standalone
     if standalone and not rare:
         with suppress(Undecided, PermissionDenied):
             found = await api.requests.call(f"$JS.API.DIRECT.GET.{stream}", to_json(which), _DIRECT_GET_SECONDS)

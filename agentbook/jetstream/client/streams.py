@@ -94,7 +94,12 @@ class Names:
         return self.subject("once", token)
 
     def history(self, run: str) -> str:
-        return self.subject("history", run)
+        """Return the filter for all events of a run."""
+        return self.subject("history", run, "*")
+
+    def event(self, run: str, *, applied: bool = False) -> str:
+        """Return the subject of an event. Engines consume it, unless it is already `applied` to the run's snapshot."""
+        return self.subject("history", run, "applied" if applied else "new")
 
     def memo(self, run: str, step: str) -> str:
         return self.subject("memo", run, step)
@@ -176,7 +181,7 @@ def layout(book: Names) -> dict[str, Json]:
             "allow_msg_ttl": True,
             "deny_delete": True,
         },
-        HISTORY: {"subjects": [book.subject("history", "*")], **_KEPT, "allow_direct": True},
+        HISTORY: {"subjects": [book.history("*")], **_KEPT, "allow_direct": True},
         # A cache: evicting the oldest memo is better than rejecting a new one.
         MEMO: {
             "subjects": [book.subject("memo", "*", "*")],

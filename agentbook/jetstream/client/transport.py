@@ -145,6 +145,11 @@ class Transport:
         return self._client._server_info
 
     @property
+    def standalone(self) -> bool:
+        """True if the server stores the streams itself, and is not part of a cluster."""
+        return bool(self.info.get("jetstream")) and "cluster" not in self.info
+
+    @property
     def max_payload(self) -> int:
         return self._client.max_payload
 

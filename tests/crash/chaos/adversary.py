@@ -267,7 +267,8 @@ async def duplicate(connection, share: float) -> None:
     if last is not None:
         event = await connection.at(HISTORY, max(1, last.seq - int(share * 20)))
         if event is not None:
-            await connection.publish_decided(event.subject, event.data)
+            run = event.subject.split(".")[-2]
+            await connection.publish_decided(connection.names.event(run), event.data)
 
 
 def url_of(servers: Servers, who: int = 0) -> str | None:

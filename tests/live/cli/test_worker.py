@@ -324,7 +324,7 @@ def test_worker_that_cannot_pull_exits_with_the_reason(new_book, folder):
 def test_dead_letter_is_listed_and_requeued(book, monkeypatch):
     monkeypatch.setattr("agentbook.durable.runs.engine.MAX_DELIVERED", 4)  # the backoff doubles with each delivery
     event = b'{"v":99,"type":"step.continue","run":"r","step":"agent","iteration":0,"attempt":1}'
-    history = book.core.connection.names.history("r")
+    history = book.core.connection.names.event("r")
     book.core.service.call(book.core.connection.publish, history, event)
     wait_until(book.dead_letters)
     letter = book.dead_letters()[0]

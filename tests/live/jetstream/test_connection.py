@@ -59,7 +59,7 @@ async def test_of_200_racing_publishers_with_one_expectation_one_wins(connection
 
 
 async def test_repeated_message_id_is_acked_as_a_duplicate(connection):
-    subject = connection.names.history("r")
+    subject = connection.names.event("r")
     first = await connection.publish(subject, b"1", msg_id="r.1")
     again = await connection.publish(subject, b"1", msg_id="r.1")
     assert (again.seq, again.duplicate, first.duplicate) == (first.seq, True, False)
@@ -342,7 +342,7 @@ def test_no_warnings_when_the_loop_stops_after_close(own_server, capfd):
     async def session():
         connection = await connect(own_server.target, own_server.settings, provision=True)
         await connection.subscribe("s", lambda message: asyncio.sleep(0))
-        await connection.publish(connection.names.history("r"), b"x")
+        await connection.publish(connection.names.event("r"), b"x")
         await connection.close()
 
     loop = asyncio.new_event_loop()

@@ -21,7 +21,16 @@ from agentbook.durable.journal.approval_requests import denial_of
 from agentbook.durable.journal.fenced_writer import Place, TailMoved, Writer, fenced_by
 from agentbook.durable.journal.fold import DIED, Fold
 from agentbook.durable.journal.reader import FoldCache, only_user_records_since, read_fold
-from agentbook.durable.journal.records import Claim, Commit, ErrorInfo, Interruption, Pause, Resolution, ToolResult
+from agentbook.durable.journal.records import (
+    Claim,
+    Commit,
+    ErrorInfo,
+    Interruption,
+    Pause,
+    Resolution,
+    ToolResult,
+    draft,
+)
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.replay_by_position import open_before, resolved_before
 from agentbook.durable.journal.state_store import initial_values
@@ -146,9 +155,10 @@ async def open_journal(
             # of the parent could fence its successor's child.
             await parent.confirm_tail()
         book = await _book_of_new_journal(writer, request)
-        claim = _claim(request, fold, in_place=_is_same_remote_worker(request, previous), book=book)
+        fields = _claim_fields(request, fold, in_place=_is_same_remote_worker(request, previous), book=book)
         if request.initial_state is not None and fold.head is None:
-            claim = claim.model_copy(update={"initial": await initial_values(connection, request.initial_state)})
+            fields["initial"] = await initial_values(connection, request.initial_state)
+        claim = draft(Claim, fields)
         failpoint("before_claim", place.iteration)
         try:
             await writer.append_claim(claim)
@@ -228,7 +238,7 @@ async def reopen_journal(
         check_delivery(request, writer.fold)
         failpoint("before_claim", place.iteration)
         try:
-            await writer.claim_again(_claim(request, writer.fold, in_place=True), new_claim_id())
+            await writer.claim_again(draft(Claim, _claim_fields(request, writer.fold, in_place=True)), new_claim_id())
         except TailMoved:
             continue
         failpoint("after_claim", place.iteration)
@@ -263,20 +273,19 @@ def check_delivery(request: JournalRequest, fold: Fold) -> None:
         raise fenced_by(holder)
 
 
-def _claim(request: JournalRequest, fold: Fold, *, in_place: bool, book: str = "") -> Claim:
-    last_commit = fold.last_commit.seq if fold.last_commit else None
-    claim = Claim(
-        worker=request.worker,
-        dispatch=request.dispatch,
-        delivery=request.delivery,
-        code=request.code,
-        prev=last_commit,
-        head=fold.head,
-    )
+def _claim_fields(request: JournalRequest, fold: Fold, *, in_place: bool, book: str = "") -> dict[str, object]:
+    fields: dict[str, object] = {
+        "worker": request.worker,
+        "dispatch": request.dispatch,
+        "delivery": request.delivery,
+        "code": request.code,
+        "prev": fold.last_commit.seq if fold.last_commit else None,
+        "head": fold.head,
+    }
     optional = {"forced": request.forced, "in_place": in_place, "book": book, "process": request.process}
     if not in_place:
         optional["changed"] = request.changed
-    return claim.model_copy(update={name: value for name, value in optional.items() if value})  # stored only if set
+    return fields | {name: value for name, value in optional.items() if value}  # stored only if set
 
 
 async def _enforce_restart_limit(writer: Writer, limit: int | None) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import NamedTuple, TypeVar, cast
 
-from pydantic import JsonValue
+from pydantic import JsonValue, TypeAdapter
 
 from agentbook.base import codec, tracing
 from agentbook.base.codec.exceptions import error_from_stored, error_to_stored
@@ -22,10 +22,13 @@ from agentbook.durable.calls.tool_call_types import CallProgress
 from agentbook.durable.journal import replay_by_position
 from agentbook.durable.journal.checkpoints import copied
 from agentbook.durable.journal.model_requests import RequestPart, digest_of, parts_of
-from agentbook.durable.journal.records import ErrorInfo, FailedRequest, ModelResponse
+from agentbook.durable.journal.records import ErrorInfo, FailedRequest, ModelResponse, draft
 from agentbook.durable.journal.tool_results import error_info
 
 Response = TypeVar("Response")
+
+_USAGE = TypeAdapter(dict[str, JsonValue], config={"defer_build": codec.DEFER_BUILD})
+"""Rejects a figure such as a `Decimal`, which would be stored as a string that no budget counts."""
 
 
 class _NewRequest(NamedTuple):
@@ -78,11 +81,11 @@ class ModelCalls:
             response = await self._execute_request(new, partial(self._send_in_slot, new, request), usage)
         else:
             response = await self._execute_request(new, use.outcome, None)
-            response = response.model_copy(update={"source": use.source})
+            response["source"] = use.source
         code = self._journal.services.code
         if code is not None:
-            response = response.model_copy(update={"code": code.for_model()})
-        record = await self._writer.append(response, what=f"the response of {name}")
+            response["code"] = code.for_model()
+        record = await self._writer.append(draft(ModelResponse, response), what=f"the response of {name}")
         failpoint("after_model", record.iteration, name)
         counts.report(CallProgress(position, "model", name, "ran"))
         return cast("Response", codec.decode(copied(record.response)))
@@ -100,7 +103,8 @@ class ModelCalls:
         new: _NewRequest,
         send: Callable[[], Awaitable[Response]],
         usage: Callable[[Response], dict[str, JsonValue] | None] | None,
-    ) -> ModelResponse:
+    ) -> dict[str, object]:
+        """Send the request, and return the fields of its `ModelResponse`."""
         started = time.perf_counter()
         with tracing.model_span(new.model, {"agentbook.position": new.position}, self._writer.redactor.text) as span:
             try:
@@ -120,15 +124,15 @@ class ModelCalls:
             failpoint("inside_model", self._writer.place.iteration, new.model)
             cost = None if usage is None else usage(answer)
             tracing.used(span, cost)
-        return ModelResponse(
-            position=new.position,
-            model=new.model,
-            request=new.digest,
-            response=codec.encode(answer, "response"),
-            usage=cost,
-            ms=ms_since(started),
+        return {
             **self._writer.fold.request_fields(new.parts),
-        )
+            "position": new.position,
+            "model": new.model,
+            "request": new.digest,
+            "response": codec.encode(answer, "response"),
+            "usage": None if cost is None else _USAGE.validate_python(cost),
+            "ms": ms_since(started),
+        }
 
     async def _send_in_slot(self, new: _NewRequest, request: Callable[[], Awaitable[Response]]) -> Response:
         if not self._slots.limit(new.model):

@@ -48,11 +48,13 @@ from agentbook.durable.journal.error_outcomes import why_unknown
 from agentbook.durable.journal.fenced_writer import Before
 from agentbook.durable.journal.fold import DIED, PastCall
 from agentbook.durable.journal.records import (
+    Draft,
     Interruption,
     Resolution,
     ToolIntent,
     ToolPartial,
     ToolResult,
+    draft,
 )
 from agentbook.durable.journal.state_fold import identity_of
 from agentbook.durable.journal.tool_results import (
@@ -276,7 +278,7 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         fields = self._intent_fields()
         if once is not None:
             fields["once"] = once
-        intent = ToolIntent.model_validate(fields)
+        intent = draft(ToolIntent, fields)
         record = await self.writer.append(intent, what=f"the input of {self.name}", before=before)
         failpoint("after_intent", record.iteration, self.name)
         self._intent = record.seq
@@ -287,11 +289,11 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         requested = recorded_input(self.writer, prepared.call)
         fields: dict[str, object] = {
             "position": self._position,
-            "key": self._key,
-            "call_id": prepared.call.id,
             "name": self.name,
             "input": requested,
             "replay": self.policy.replay,
+            "key": self._key,
+            "call_id": prepared.call.id,
         }
         approved = self._approved_input(self._key)
         if approved is not prepared.call.input:
@@ -488,10 +490,10 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         return await self._store(result, self._how)
 
     async def _store_result(self, **ending: object) -> ToolOutcome:
-        fields = {"position": self._position, "intent": self._intent, "ms": ms_since(self._started_at), **ending}
-        return await self._store(ToolResult.model_validate(fields), self._how)
+        fields = {"position": self._position, "intent": self._intent, **ending, "ms": ms_since(self._started_at)}
+        return await self._store(draft(ToolResult, fields), self._how)
 
-    async def _store(self, result: ToolResult, how: How) -> ToolOutcome:
+    async def _store(self, result: ToolResult | Draft[ToolResult], how: How) -> ToolOutcome:
         record = await append_result(self.writer, result, self.name)
         failpoint("after_result", record.iteration, self.name)
         return self._report(record, how)

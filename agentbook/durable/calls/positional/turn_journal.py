@@ -58,6 +58,7 @@ from agentbook.durable.journal.records import (
     StepAttempt,
     ToolIntent,
     Wait,
+    draft,
 )
 from agentbook.durable.journal.repeated_calls import EarlierCall
 from agentbook.durable.journal.unknown_outcomes import may_have_happened_in
@@ -360,7 +361,7 @@ class TurnJournal:
             "below": below,
         }
         fields |= {name: value for name, value in optional.items() if value is not None}
-        record = await self.writer.append(Commit.model_validate(fields), what="the state of the turn")
+        record = await self.writer.append(draft(Commit, fields), what="the state of the turn")
         failpoint("after_commit", record.iteration)
         return record
 

@@ -6,6 +6,7 @@ import asyncio
 import re
 import threading
 from contextlib import contextmanager
+from datetime import timedelta
 
 import pytest
 from support.deadlines import DEADLINE, NEVER
@@ -19,12 +20,11 @@ from agentbook.base import failpoints
 from agentbook.base.errors import LimitReached, RunCancelledError
 from agentbook.book.forks import forking
 from agentbook.book.run import snapshot_of
-from agentbook.durable.runs import control, inputs, storage
+from agentbook.durable.runs import control, inputs, storage, write_notices
 from agentbook.durable.runs.dispatching import dispatch_of
 from agentbook.durable.runs.events import decode
 from agentbook.durable.runs.timers import now_of
 from agentbook.durable.runs.transitions import continued_in_place
-from agentbook.durable.runs.wake_conditions import later
 from agentbook.jetstream.client.streams import HISTORY, JOURNAL, RUNS, TASKS
 
 TURNS = 6
@@ -124,7 +124,7 @@ def test_a_turn_writes_only_its_records_a_snapshot_and_an_event(new_book):
     names = book.core.connection.names
     wait_until(lambda: subjects.count(names.run("r")) >= TURNS)
     records = [names.journal("r", "agent")] * 5  # the claim, the reply, the intent, the result and the commit
-    turn = [names.run("r"), names.history("r"), *records]
+    turn = [names.run("r"), names.event("r", applied=True), *records]
     task_ack = rf"\$JS\.ACK\.{names.stream(TASKS)}"
     sent = [subject for subject in subjects if subject in turn or re.match(task_ack, subject)]
     assert sent[: 4 * len(turn)] == 4 * turn
@@ -151,7 +151,8 @@ def test_only_a_chosen_id_is_checked_for_a_leftover_journal(book):
     assert not any(generated.id in lookup for lookup in lookups)
 
 
-def test_the_engine_does_not_read_the_snapshot_that_its_own_holder_has_saved(new_book):
+def test_the_engine_does_not_read_the_snapshot_that_its_own_holder_has_saved(new_book, monkeypatch):
+    monkeypatch.setattr(write_notices, "_POLL_SECONDS", NEVER)
     book = new_book(ack_wait=NEVER)
     reads_at_save = []
 
@@ -162,7 +163,7 @@ def test_the_engine_does_not_read_the_snapshot_that_its_own_holder_has_saved(new
     reads = requests_to(book, f"DIRECT.GET.{book.core.connection.names.stream(RUNS)}")
     failpoints.set_hook(hook)
     try:
-        book.start(looker, "Go.")
+        book.start(looker, "Go.", run_id="r")
         wait_until(lambda: reads_at_save)
     finally:
         failpoints.set_hook(None)
@@ -196,7 +197,7 @@ def test_an_overdue_turn_that_has_committed_does_not_time_out_the_next(book):
     connection = book.core.connection
     timed = Agent("looker", model=model, tools=[look], timeout=NEVER)
     overdue = Stopwatch(connection)
-    overdue._started = later(overdue.started, -10 * NEVER)
+    overdue._started -= timedelta(seconds=10 * NEVER)
 
     with held(book, "after_claim", 1, timed) as run:
         current = book.core.service.call(storage.require, connection, "r")

@@ -24,7 +24,7 @@ from agentbook.base.settings import Settings
 from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal import fenced_writer
 from agentbook.durable.journal.fenced_writer import TailMoved
-from agentbook.durable.journal.records import Claim, Commit, StepValue, step_record
+from agentbook.durable.journal.records import Claim, Commit, StepValue, draft
 from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.client.refusals import StreamFull
 
@@ -48,7 +48,7 @@ async def test_undecodable_record_is_not_stored(step):
     holder = step.writer("a" * 32)
     await holder.append_claim(claim("w"))
     with pytest.raises(ValidationError):
-        await holder.append(step_record("step.value", {"name": 7, "value": 1}))
+        await holder.append(draft(StepValue, {"name": 7, "value": 1}))
     assert await step.kinds() == ["claim"]
 
 
@@ -56,7 +56,7 @@ async def test_undecodable_record_is_not_stored(step):
 async def test_draft_is_stored_like_the_equivalent_record(step, more):
     holder, fields = step.writer("a" * 32), {"name": "x", "value": {"é": [1.5, None]}, **more}
     await holder.append_claim(claim("w"))
-    made = step_record("step.value", fields), StepValue(**fields)
+    made = draft(StepValue, fields), StepValue(**fields)
     fields["value"]["é"].append("by another task, while the record waits for its turn")
     both = [await holder.append(each) for each in made]
     drafted, built = (each.model_dump(exclude_unset=True, exclude={"n", "at"}) for each in both)
@@ -309,7 +309,7 @@ async def test_stored_record_is_recovered_although_its_resend_exceeds_the_quota(
     server = NatsServer(tmp_path / "nats", jetstream="max_file_store: 4MB").start()
     settings = Settings(namespace="t")
     owner = await connect(server.target, settings, provision=True)
-    filler = owner.names.history("filler")
+    filler = owner.names.event("filler")
     try:
         async with through_proxy(server, settings) as (proxy, lossy):
             step = Step(owner)
@@ -393,13 +393,13 @@ async def test_recent_ack_replaces_the_tail_check(step, monkeypatch):
     monkeypatch.setattr(step.connection, "last", look)
     await journal.writer.append(value(1))
     for just_now, looked in ((60, 0), (0, 1)):
-        monkeypatch.setattr(fenced_writer, "_JUST_NOW", just_now)
+        monkeypatch.setattr(fenced_writer, "JUST_NOW", just_now)
         await journal.writer.confirm_held()
         assert len(looks) == looked
 
 
 async def test_holder_makes_no_model_call_after_its_last_record(step, monkeypatch):
-    monkeypatch.setattr(fenced_writer, "_JUST_NOW", NEVER)
+    monkeypatch.setattr(fenced_writer, "JUST_NOW", NEVER)
     journal = await step.open()
     await journal.commit("continue")
     with pytest.raises(UsageError, match="after its commit"):

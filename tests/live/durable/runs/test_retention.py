@@ -83,7 +83,7 @@ def test_purged_run_leaves_no_timer_and_ignores_a_late_wake(book, kind):
         wake = Wake(run="r", step="main", purpose=purpose, dispatch=dispatch, until=LONG_AGO)
         book.core.service.call(book.core.connection.publish, names.wake("r", "main"), wake.encode())
     event = StepEvent(type="step.completed", run="r", step="main", iteration=0, attempt=1, dispatch=dispatch)
-    book.core.service.call(book.core.connection.publish, names.history("r"), event.encode())
+    book.core.service.call(book.core.connection.publish, names.event("r"), event.encode())
     assert book.start(counting(True)).wait() == 3  # the engine has seen what came before
     wait_until(lambda: book.core.service.call(book.core.connection.count, TIMERS, names.subject("wake", "r", ">")) == 0)
     assert run.status == "purged"

@@ -244,14 +244,14 @@ async def dead_letters(connection, run):
 
 async def test_malformed_event_becomes_a_dead_letter_and_others_continue(connection):
     await start(connection, a_run("good"))
-    await connection.publish(connection.names.history("bad"), b'{"type": "step.continue", "run": 1')
-    await connection.publish(connection.names.history("bad"), b"\xff\x00")
+    await connection.publish(connection.names.event("bad"), b'{"type": "step.continue", "run": 1')
+    await connection.publish(connection.names.event("bad"), b"\xff\x00")
     async with serving(connection):
         await Holder(connection, "good").turn("complete")
         await end_published(connection, "good")
         first, second = await eventually(lambda: of_length(dead_letters(connection, "bad"), 2))
     assert first.data == b'{"type": "step.continue", "run": 1'
-    assert first.headers["Agentbook-Subject"] == connection.names.history("bad")
+    assert first.headers["Agentbook-Subject"] == connection.names.event("bad")
     assert "not an event" in first.headers["Agentbook-Error"]
     assert second.data == b"\xff\x00"
 
@@ -266,7 +266,7 @@ def no_backoff(monkeypatch):
 
 @pytest.mark.usefixtures("no_backoff")
 async def test_dead_letters_of_two_streams_can_share_a_sequence(connection):
-    await connection.publish(connection.names.history("bad"), b"no event")
+    await connection.publish(connection.names.event("bad"), b"no event")
     await connection.publish(connection.names.wake("bad", "agent"), b"no timer")
     async with serving(connection):
         letters = await eventually(lambda: of_length(dead_letters(connection, "bad"), 2))
