@@ -16,6 +16,7 @@ from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook import open as open_book
 from agentbook.base.errors import ServerError
 from agentbook.base.settings import Settings
+from agentbook.durable.runs import write_notices
 from agentbook.jetstream.client.streams import ACCESS, JOURNAL, ensure, layout
 from agentbook.jetstream.doctor import doctor
 
@@ -31,6 +32,13 @@ def cluster(tmp_path_factory):
 
 def replicas_check(settings, url):
     return next(check for check in asyncio.run(doctor(settings, url)) if check.name == "replicas")
+
+
+def test_a_holder_on_a_cluster_trusts_no_notice_of_inputs(cluster, monkeypatch):
+    monkeypatch.setattr(write_notices, "TRUSTED_SECONDS", DEADLINE)
+    with open_book(cluster.url(), settings=Settings(append_deadline=DEADLINE, namespace="notices")) as book:
+        assert book.start(Agent("greeter", model=ScriptedModel(["Hello."])), "Hi.").wait() == "Hello."
+        assert not write_notices.empty_queues(book.core.worker.loops.user).runs()
 
 
 @pytest.mark.rule("one-server-of-three-may-fail")

@@ -3,8 +3,7 @@
 Real processes: the holder is a child that really gets the signal at the failpoint; this process
 takes the run over by the ack wait alone. All cells occur: every turn of the matrix has a model
 call, a tool, whose result is large where the failpoint needs it, and a commit that is followed by
-another turn. The failpoint `after_save` of a run's start belongs to no turn; it has tests of its
-own below.
+another turn. The start and the completion of a run have tests of their own below.
 """
 
 from __future__ import annotations
@@ -29,12 +28,14 @@ from crash.cells import (
 )
 from crash.side_by_side import Place, beginning, cell
 from support.deadlines import DEADLINE
+from support.processes import wait_until
 
 from agentbook import RunHalted, crashlab
 from agentbook.base.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS, set_hook
 from agentbook.crashlab import Fault
 from agentbook.history.crash_prediction import predict
 from agentbook.history.run_history import History
+from agentbook.jetstream.client.streams import TASKS
 
 CELLS = [
     pytest.param(failpoint, turn, id=f"{failpoint}-{name}")
@@ -211,6 +212,35 @@ def wakes_to_nothing(order, child, before, failpoint, turn):
     new = order.ledger.entries()[started:]
     expected = [("tool", billing.TOOLS[turn])] if failpoint == "after_intent" else []
     assert [(entry.kind, entry.name) for entry in new] == expected
+
+
+@pytest.mark.rule("the-holder-continues")
+@cell
+@pytest.mark.parametrize("kind", ["crash", "stall"])
+@pytest.mark.parametrize("failpoint", ["after_commit", "after_save", "after_event"])
+def test_a_run_whose_holder_stopped_while_completing_it_ends_once(place, failpoint, kind):
+    order = Order(place)
+    with order.victim(failpoint, kind, len(TURNS)) as child:
+        _ = child.wait(DEADLINE) if kind == "crash" else child.wait_stalled(DEADLINE)
+        before = order.look()
+        assert before.records[-1].action == "complete"
+        assert before.snapshot.ended == (failpoint != "after_commit")
+        assert before.types[-1] == ("step.completed" if failpoint == "after_event" else "step.continue")
+        assert before.tasks == [1]
+        with place.book() as book:
+            book.register(billing.agent)
+            assert book.get(order.id).wait(DEADLINE) == billing.ANSWER
+            wait_until(lambda: not book.core.service.call(book.core.connection.count, TASKS, ">"))
+        if kind == "stall":
+            child.wake()
+            child.process.stdin.close()
+            assert child.wait(DEADLINE) == 0
+
+    after = order.look()
+    assert after.records == before.records
+    assert after.types == [*["step.continue"] * len(TURNS), "step.completed", "run.completed"]
+    assert_one_event_for_each_commit(after)
+    assert_counts(order.ledger, failpoint, 0, woken=False)
 
 
 @pytest.mark.rule("starting-is-idempotent")

@@ -90,8 +90,11 @@ _LOCAL_KNOWLEDGE = _RESULTS | {"tool.intent", "step.attempt"}
 _SMALLEST_MEMO = 32 * 1024
 """Below this many bytes, reading the records is faster than reading and verifying a memo."""
 
-JUST_NOW = 0.005
-"""Seconds for which a confirmed write replaces a read: enough to build the request that follows a claim."""
+_JUST_NOW = 0.0005
+"""Seconds after a confirmed write in which no other process can have read the journal and claimed it."""
+
+_AFTER_CLAIM = 0.005
+"""Seconds for which a confirmed claim replaces a read, while its holder builds a request and awaits nothing."""
 
 _HEADERS = 1024
 
@@ -166,6 +169,7 @@ class Writer:
         self._deadline = deadline
         self._next = 0
         self._stored_at = -math.inf
+        self._has_just_claimed = False
         self._ended = ""
         self._pending: _Pending | None = None
         self._orphaned: tuple[tuple[Record | Draft[Record], str, LocalRedactor], ...] = ()
@@ -325,7 +329,12 @@ class Writer:
         async with self._lock:
             record = await self._append(claim, what, ttl)
         self._invalidate_parent_cache()
+        self._has_just_claimed = True
+        asyncio.get_running_loop().call_soon(self._holder_has_waited)
         return record
+
+    def _holder_has_waited(self) -> None:
+        self._has_just_claimed = False
 
     async def claim_again(self, claim: Claim | Draft[Claim], claim_id: str) -> None:
         """Append a new claim for code that has been waiting in this process. Raises as `append_claim` does."""
@@ -354,7 +363,8 @@ class Writer:
             await self.parent.confirm_held()
         if self._orphaned:
             await self.decide_pending()
-        just_confirmed = asyncio.get_running_loop().time() - self._stored_at <= JUST_NOW
+        age = asyncio.get_running_loop().time() - self._stored_at
+        just_confirmed = age <= (_AFTER_CLAIM if self._has_just_claimed else _JUST_NOW)
         if not just_confirmed or self._pending or self._ended or self.ended_by:
             await self._confirm()
 

@@ -27,7 +27,6 @@ from agentbook.base.errors import (
 from agentbook.base.ids import FORMAT_VERSION, other_format
 from agentbook.durable.journal.block_steps import answers_in
 from agentbook.durable.journal.checkpoints import copied
-from agentbook.durable.journal.fenced_writer import JUST_NOW
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.payloads import filled, spilled, unspilled
 from agentbook.durable.journal.reader import look_at_fold
@@ -55,6 +54,9 @@ _WRITE = "Agentbook-Write"
 
 _RETRY_SECONDS = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 4.0, 4.0, 4.0)
 """Delays in seconds between attempts of a compare-and-swap whose outcome is still undecided."""
+
+_JUST_CREATED = 0.005
+"""Seconds for which a new run's snapshot needs no read: enough for the delivery of its task to an idle worker."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +91,7 @@ def note_created(connection: Connection, created: Versioned) -> None:
 def just_created(connection: Connection, run: str) -> Versioned | None:
     """Return a run's first snapshot if its write was confirmed a moment ago, so that a read would add nothing."""
     created, at = _created.get(connection, (None, 0.0))
-    if created is None or created.snapshot.run != run or time.monotonic() - at > JUST_NOW:
+    if created is None or created.snapshot.run != run or time.monotonic() - at > _JUST_CREATED:
         return None
     return created
 

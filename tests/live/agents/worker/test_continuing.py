@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import threading
 from contextlib import contextmanager
@@ -20,6 +21,7 @@ from agentbook.base import failpoints
 from agentbook.base.errors import LimitReached, RunCancelledError
 from agentbook.book.forks import forking
 from agentbook.book.run import snapshot_of
+from agentbook.durable.journal import fenced_writer
 from agentbook.durable.runs import control, inputs, storage, write_notices
 from agentbook.durable.runs.dispatching import dispatch_of
 from agentbook.durable.runs.events import decode
@@ -169,6 +171,42 @@ def test_the_engine_does_not_read_the_snapshot_that_its_own_holder_has_saved(new
         failpoints.set_hook(None)
 
     assert reads_at_save == [1], "only the worker reads it, when it takes the task"
+
+
+def test_a_new_run_reads_nothing_and_sends_an_engine_only_its_end(new_book, monkeypatch):
+    monkeypatch.setattr(write_notices, "TRUSTED_SECONDS", NEVER)
+    monkeypatch.setattr(write_notices, "_POLL_SECONDS", NEVER)
+    monkeypatch.setattr(fenced_writer, "_JUST_NOW", -1)
+    monkeypatch.setattr(fenced_writer, "_AFTER_CLAIM", NEVER)
+    monkeypatch.setattr(storage, "_JUST_CREATED", NEVER)
+    book = new_book(ack_wait=NEVER)
+    connection = book.core.connection
+    requests = requests_to(book, ">")
+
+    run = book.start(looker, "Go.")
+
+    def reads():
+        return [json.loads(body) for body in requests if run.id in body]
+
+    settling = {"subjects_filter": connection.names.subject("input", run.id, ">")}
+    wait_until(lambda: settling in reads())
+    assert reads() == [settling]
+    wait_until(lambda: not book.core.worker.holding)
+    assert book.core.service.call(connection.subjects, HISTORY, connection.names.history(run.id)) == {
+        connection.names.event(run.id, applied=True): TURNS,
+        connection.names.event(run.id): 1,
+    }
+
+
+@pytest.mark.rule("the-holder-continues")
+def test_a_run_that_has_changed_during_its_last_turn_is_completed_by_its_event(book):
+    with held(book, "after_commit", TURNS - 1) as run:
+        book.core.service.call(control.allow, book.core.connection, run.id, {"max_iterations": 77})
+    wait_until(lambda: not book.core.worker.holding)
+    assert book.core.service.call(book.core.connection.count, HISTORY, book.core.connection.names.event("r"))
+    assert run.wait() == "Done."
+    assert snapshot_of(run).step.loop.max_iterations == 77
+    assert announced(book, run) == commits(run)
 
 
 def test_a_waiter_decodes_no_snapshot_between_turns(book):

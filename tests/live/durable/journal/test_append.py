@@ -21,10 +21,11 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.base.settings import Settings
+from agentbook.base.state.values import StoredValue
 from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal import fenced_writer
 from agentbook.durable.journal.fenced_writer import TailMoved
-from agentbook.durable.journal.records import Claim, Commit, StepValue, draft
+from agentbook.durable.journal.records import Claim, Commit, Role, StepValue, draft
 from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.client.refusals import StreamFull
 
@@ -52,7 +53,16 @@ async def test_undecodable_record_is_not_stored(step):
     assert await step.kinds() == ["claim"]
 
 
-@pytest.mark.parametrize("more", [{}, {"args": "digest", "branch": [1]}])
+@pytest.mark.parametrize(
+    "more",
+    [
+        {},
+        {"args": "digest", "branch": [1]},
+        {"printed": "half a pair: \ud83d"},
+        {"role": Role(kind="tool")},
+        {"changed": {"a.txt": StoredValue(sha256="0" * 64, form="file", size=1, kind="file")}},
+    ],
+)
 async def test_draft_is_stored_like_the_equivalent_record(step, more):
     holder, fields = step.writer("a" * 32), {"name": "x", "value": {"é": [1.5, None]}, **more}
     await holder.append_claim(claim("w"))
@@ -393,13 +403,23 @@ async def test_recent_ack_replaces_the_tail_check(step, monkeypatch):
     monkeypatch.setattr(step.connection, "last", look)
     await journal.writer.append(value(1))
     for just_now, looked in ((60, 0), (0, 1)):
-        monkeypatch.setattr(fenced_writer, "JUST_NOW", just_now)
+        monkeypatch.setattr(fenced_writer, "_JUST_NOW", just_now)
         await journal.writer.confirm_held()
         assert len(looks) == looked
 
 
+@pytest.mark.rule("a-fenced-worker-starts-nothing")
+async def test_a_claim_replaces_the_tail_check_only_until_its_holder_waits(step, monkeypatch):
+    monkeypatch.setattr(fenced_writer, "_JUST_NOW", -1)
+    monkeypatch.setattr(fenced_writer, "_AFTER_CLAIM", NEVER)
+    old = await step.open()
+    await step.open(worker="kernel 2")
+    with pytest.raises(Fenced):
+        await old.writer.confirm_held()
+
+
 async def test_holder_makes_no_model_call_after_its_last_record(step, monkeypatch):
-    monkeypatch.setattr(fenced_writer, "JUST_NOW", NEVER)
+    monkeypatch.setattr(fenced_writer, "_JUST_NOW", NEVER)
     journal = await step.open()
     await journal.commit("continue")
     with pytest.raises(UsageError, match="after its commit"):
