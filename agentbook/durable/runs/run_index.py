@@ -7,9 +7,11 @@ therefore costs time but misses no run, and a run writes nothing for it.
 
 from __future__ import annotations
 
+import hashlib
 import heapq
 import logging
 import math
+import struct
 import zlib
 from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Sequence
@@ -44,6 +46,9 @@ _SAVE_EVERY = 64
 
 _FEW = 8
 """Up to this many snapshots are read one by one. For a page, the server also counts all that follow, which is slow."""
+
+_LABEL_BYTES = 512
+"""The size of a segment's Bloom filter. With 400 different labels, it causes a needless read once in 100 queries."""
 
 _ALL = ">"  # the server matches this without examining the subjects, unlike ``run.*``
 
@@ -110,15 +115,17 @@ class Segment(NamedTuple):
     Attributes:
         anchor: the sequence and time of its last snapshot, which identify the stream's history up to there.
         unfinished: where its unfinished and unreadable runs are.
+        labels: a Bloom filter of its runs' labels, each as ``name`` and as ``name=value``.
     """
 
     span: Span
     anchor: tuple[int, str] | None
     groups: list[Group]
     unfinished: list[Span]
+    labels: bytes
 
 
-class _Memo(BaseModel, defer_build=codec.DEFER_BUILD):
+class _Memo(BaseModel, defer_build=codec.DEFER_BUILD, ser_json_bytes="base64", val_json_bytes="base64"):
     segments: list[Segment]
 
 
@@ -333,7 +340,7 @@ def _decode(data: bytes) -> Sequence[Segment]:
     try:
         return _Memo.model_validate_json(zlib.decompress(data)).segments
     except (zlib.error, ValidationError):
-        return []  # a damaged index is rebuilt
+        return []  # an index that is damaged, or has another layout, is rebuilt
 
 
 async def _anchored(connection: Connection, saved: Sequence[Segment]) -> list[Segment]:
@@ -371,7 +378,26 @@ def _summarize(first: int, last: int, entries: Sequence[Entry]) -> Segment:
             sequences = [entry.seq for entry in neighbors]
             unfinished.append(Span(sequences[0], sequences[-1], len(sequences)))
     anchor = (entries[-1].seq, entries[-1].time) if entries else None
-    return Segment(Span(first, last, len(entries)), anchor, _groups(entries), unfinished)
+    return Segment(Span(first, last, len(entries)), anchor, _groups(entries), unfinished, _label_filter(entries))
+
+
+def _label_filter(entries: Iterable[Entry]) -> bytes:
+    labels: set[str] = set()
+    for entry in entries:
+        if entry.snapshot is not None:
+            for name, value in entry.snapshot.labels.items():
+                labels.update((name, f"{name}={value}"))
+    return _bits_of(labels).to_bytes(_LABEL_BYTES)
+
+
+def _bits_of(labels: Iterable[str]) -> int:
+    """Return the bits that labels set in a Bloom filter: four each, which are the same in every process."""
+    bits = 0
+    for label in labels:
+        digest = hashlib.sha256(label.encode(errors="surrogatepass")).digest()
+        for number in struct.unpack_from(">4H", digest):
+            bits |= 1 << number % (8 * _LABEL_BYTES)
+    return bits
 
 
 def _groups(entries: Iterable[Entry]) -> list[Group]:
@@ -403,7 +429,10 @@ class _Candidate(NamedTuple):
 def _candidates(segments: Iterable[Segment], wanted: RunFilter) -> list[_Candidate]:
     """Return where matching runs may be. The place with the newest run comes last."""
     candidates: list[_Candidate] = []
+    label_bits = 0 if wanted.label is None else _bits_of([wanted.label])
     for segment in segments:
+        if int.from_bytes(segment.labels) & label_bits != label_bits:
+            continue
         groups = [group for group in segment.groups if _may_match(group, wanted)]
         if not groups:
             continue

@@ -43,7 +43,7 @@ def unaudited(agentbook_settings):
 
 
 def fill(book, size):
-    book.start(echo, 1, run_id="original").wait()
+    book.start(echo, 1, run_id="original", labels={"customer": "of-original"}).wait()
     copy_runs(book, ["original"], size - 1, journals=False)
 
 
@@ -72,6 +72,8 @@ def test_listings_read_few_snapshots_of_a_big_book(unaudited, size):
         assert ids(cheaply(book.runs, agent=asks)) == ["oldest"]
         assert len(cheaply(book.runs, until=timedelta(seconds=size / 2))) == 50
         assert cheaply(book.runs, "failed") == []
+        assert ids(cheaply(book.runs, label="customer=of-original-7")) == ["original-7"]
+        assert cheaply(book.runs, label="customer=nobody") == cheaply(book.runs, label="region") == []
         assert [item.run for item in cheaply(book.pending)] == ["oldest"]
         assert cheaply(call, count_runs, connection)["completed"] == size
         assert f"1 waiting · {size:,} finished" in cheaply(book._repr_mimebundle_)["text/plain"]

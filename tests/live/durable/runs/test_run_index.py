@@ -1,6 +1,8 @@
 """The index of runs gives the same answers as a scan of all snapshots, whatever has happened since it was saved."""
 
+import json
 import random
+import zlib
 from collections import Counter
 
 import pytest
@@ -33,6 +35,7 @@ def at(second):
 
 async def save(connection, number, status):
     labels = {BATCH_LABEL: "b", CODE_LABEL: "c"} if number % 4 == 0 else {}
+    labels |= {"customer": f"c{number}", status: "a=b"}
     final = Final(status=status, reason=f"cause {number}") if status == "failed" else None
     run = a_run(f"r{number}", status=status, labels=labels, final=final)
     run = run.model_copy(update={"created": at(number), "type": f"agent{number % 3}"})
@@ -73,8 +76,9 @@ async def test_the_index_agrees_with_a_scan_after_random_changes(connection, see
         assert await unfinished_runs(connection) == [run for run in runs if not run.ended]
         second = rng.randrange(60)
         conditions = {"statuses": (rng.choice(STATUSES),), "agent": "agent1", "batch": "b", "since": at(second)}
-        conditions |= {"until": at(second), "after": (at(second), f"r{second}"), "label": None}
-        for name, value in conditions.items():
+        conditions |= {"until": at(second), "after": (at(second), f"r{second}")}
+        labels = [f"customer=c{second}", "customer", "customer=", "failed", "halted=a=b", "purged", "", "\ud800"]
+        for name, value in [*conditions.items(), *(("label", label) for label in labels)]:
             wanted = RunFilter(**{name: value})
             assert await index.newest(wanted, 3) == sorted(filter(wanted.matches, runs), key=place_of, reverse=True)[:3]
         query = rng.choice(QUERIES)
@@ -123,3 +127,21 @@ async def test_a_damaged_index_is_rebuilt_and_keeps_unreadable_runs(connection):
     assert len(await unfinished_runs(connection, unreadable)) == 10
     assert list(unreadable) == ["garbled"]
     assert (await connection.last(MEMO, subject)).data != b"damaged"
+
+
+async def test_an_index_without_labels_hides_no_run(connection):
+    await fill(connection, "completed")
+    index = await RunIndex.read(connection)
+    memo = json.dumps({"segments": [segment[:4] for segment in index.segments]})
+    await connection.publish(connection.names.memo("$book", "runs"), zlib.compress(memo.encode()))
+    index = await RunIndex.read(connection)
+    assert [run.run for run in await index.newest(RunFilter(label="customer=c1"), 5)] == ["r1"]
+
+
+async def test_the_size_of_the_index_is_bounded_for_any_number_of_labels(connection):
+    for number in range(4):
+        run = a_run(f"r{number}", labels={f"name{label}": str(number) for label in range(500)})
+        await connection.publish(connection.names.run(run.run), run.encode())
+    index = await RunIndex.read(connection)
+    assert [run.run for run in await index.newest(RunFilter(label="name7=2"), 5)] == ["r2"]
+    assert len((await connection.last(MEMO, connection.names.memo("$book", "runs"))).data) < 1000
