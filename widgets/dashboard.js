@@ -55,6 +55,11 @@ class Dashboard {
     this.table.setColumns(COLUMNS.map((name) => this.heading(name)));
     this.back = actionButton("‹ All runs", () => this.channel.send({ type: "batch", name: "" }));
     this.resume = actionButton("", () => this.actOnAll("resume_all", this.selectedRuns()), "ab-resume-all");
+    this.bar = make("progress");
+    this.activity = make("span");
+    this.progress = make("label", { class: "ab-quiet", hidden: true }, this.bar, " ", this.activity);
+    this.table.filter.after(this.progress);
+    this.table.filter.addEventListener("input", () => announce(this.table.notice, ""));
     this.table.tools.prepend(this.back);
     this.table.tools.append(this.resume);
     this.root = make("div", { class: "agentbook-run ab-dashboard", role: "group", "aria-label": "Runs of the book" });
@@ -119,17 +124,20 @@ class Dashboard {
   }
 
   draw() {
-    const { title, headline, alarm, batch, more, full } = this.state;
+    const { title, headline, alarm, batch, more, full, text, progress } = this.state;
     this.title.replaceChildren(bdi(title));
     this.headline.textContent = headline;
     announce(this.alarm, alarm && `● ${alarm}`);
+    this.progress.hidden = !progress;
+    this.bar.value = progress?.fraction ?? 0;
+    this.activity.textContent = progress?.text ?? "";
     this.back.hidden = !batch;
     this.resume.hidden = !this.lines.some((line) => !line.size && RESUMABLE.has(line.status));
     this.resume.textContent = this.selectedRuns() ? "Resume these runs" : "Resume all";
     if (this.lines.length > 0 || batch) this.table.tools.hidden = false;
     this.needs.draw();
     const lines = this.lines.map((line) => ({ ...line, age: age(line.created, Date.now()) }));
-    this.table.show(lines, more, full);
+    this.table.show(lines, more, full, !progress && text === this.table.filter.value);
   }
 }
 

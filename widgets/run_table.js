@@ -66,9 +66,9 @@ export class RunTable {
   }
 
   // A line has a `run` and a `name`. If it has `size`, it stands for the runs of its `batch`.
-  // `more` rows are hidden, and a table that `isFull` cannot show them.
+  // `more` rows are hidden, and a table that `isFull` cannot show them. More may match until it `isComplete`.
   /** @param {Line[]} lines @param {number} more */
-  show(lines, more, isFull = false) {
+  show(lines, more, isFull = false, isComplete = true) {
     const focused = this.table.querySelector(":focus");
     const runs = new Set(lines.map((line) => line.run));
     for (const [run, row] of this.rows) {
@@ -87,8 +87,7 @@ export class RunTable {
     }
     focused?.focus({ preventScroll: true }); // a row that moves loses the focus
     this.table.hidden = lines.length === 0;
-    const noRows = more > 0 ? "Searching…" : "No run matches.";
-    this.notice.textContent = lines.length === 0 && this.filter.value ? noRows : "";
+    this.notice.textContent = isComplete && lines.length === 0 && this.filter.value ? "No run matches." : "";
     this.foot.hidden = more === 0;
     const hidden = `${plural(more, "row")} hidden`;
     this.more.disabled = isFull;

@@ -309,6 +309,8 @@ declare namespace ab {
     more: number;
     full: boolean;
     halts: HaltGroup[];
+    text: string;
+    progress: { text: string; fraction: number } | null;
   }
 
   type DashboardMessage = Typed<"snapshot", { dashboard: Dashboard }> | Typed<"runs", Dashboard> | Failure;

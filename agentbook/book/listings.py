@@ -6,20 +6,21 @@ import asyncio
 import contextlib
 import sys
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict, replace
 from numbers import Integral
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from agentbook import views
 from agentbook.base.errors import AgentbookError, MissingExtra, UsageError
 from agentbook.book.reading.live_display import LiveDisplay, live_widget
 from agentbook.book.reading.outcome import RunFigures, RunInfo, figures_of, info_now, summary
+from agentbook.book.reading.progress import reading_progress, reporting
 from agentbook.book.run import timelines_of
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.runs.filters import RunFilter
 from agentbook.durable.runs.pending import Waiting
-from agentbook.durable.runs.run_index import RunIndex
+from agentbook.durable.runs.run_index import Report, RunIndex, no_report
 from agentbook.durable.runs.snapshots import RunSnapshot, batch_of
 from agentbook.jetstream.client.connection import Connection
 from agentbook.views.untrusted_text import gist, visible
@@ -32,10 +33,12 @@ if TYPE_CHECKING:
     from agentbook.views.dashboard import Dashboard, RunLine
     from agentbook.views.graph.formats import Direction, Graph
 
+T = TypeVar("T")
+
 _LINES = 25
 
 DEFAULT_LIMIT = 50
-_INFOS_AT_ONCE = 100
+_RUNS_AT_ONCE = 100
 
 _RUN_COLUMNS = ("id", "agent", "status", "input", "answer", "turns", "tokens", "cost", "seconds", "created", "cause")
 _COLUMNS = ("KIND", "RUN", "SUBJECT", "SINCE", "QUESTION OR CAUSE", "COMMAND")
@@ -61,6 +64,7 @@ class RunList(list[RunInfo]):
         super().__init__(runs)
         self.truncated = truncated
         self._filtered = filtered
+        self._tokens: dict[str, int | None] = {}  # IPython renders a list twice, as HTML and as text
         self._book = book
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -71,7 +75,7 @@ class RunList(list[RunInfo]):
         empty = views.dashboard.NO_MATCH if self._filtered else views.dashboard.NO_RUNS
         query = views.dashboard.RunQuery(empty=empty)
         table = views.dashboard.Dashboard(tuple(map(_line, self)), counts=counts, query=query, note=self._truncation())
-        return _with_tokens(table, self._book)
+        return _with_tokens(table, self._book, self._tokens)
 
     def _truncation(self) -> str:
         if not self.truncated:
@@ -104,7 +108,8 @@ class RunList(list[RunInfo]):
         except ImportError:
             raise MissingExtra("runs.to_frame()", "notebook") from None
         self._warn_if_truncated()
-        rows = [asdict(info) | found._asdict() for info, found in zip(self, self._figures(), strict=True)]
+        figures = _figures(self._open_book(), [info.id for info in self], values=True)
+        rows = [asdict(info) | found._asdict() for info, found in zip(self, figures, strict=True)]
         table = pd.DataFrame(rows, columns=[*_RUN_COLUMNS, "ended"], dtype=object)
         created = pd.to_datetime(table["created"], utc=True)
         ended = pd.to_datetime(table.pop("ended"), utc=True)
@@ -121,12 +126,9 @@ class RunList(list[RunInfo]):
             >>> paths = book.runs(since="7d", limit=200).graph()
         """
         self._warn_if_truncated()
-        timelines = timelines_of(self._open_book(), [info.id for info in self])
-        return views.run_graph.of_batch(timelines, direction)
-
-    def _figures(self) -> list[RunFigures]:
-        book = self._open_book()
-        return book.core.service.call(figures_of, book.core.connection, [info.id for info in self], values=True)
+        with reading_progress() as report:
+            runs = reporting(report, "Reading calls", [info.id for info in self])
+            return views.run_graph.of_batch(timelines_of(self._open_book(), runs), direction)
 
     def _open_book(self) -> Book:
         if self._book is None:
@@ -170,31 +172,46 @@ def _approval_html(item: Waiting) -> str:
     return views.asks.with_position(html, f"{item.run} {item.label}")
 
 
-async def listed(connection: Connection, wanted: RunFilter, limit: int | None) -> RunList:
+async def listed(connection: Connection, wanted: RunFilter, limit: int | None, report: Report = no_report) -> RunList:
     if limit is None:
         limit = sys.maxsize
     if not isinstance(limit, Integral) or limit < 1:
         raise UsageError(f"Invalid limit {limit!r}: expected a whole number of at least 1.")
-    index = await RunIndex.read(connection)
+    index = await RunIndex.read(connection, report)
     if wanted.words:
-        candidates = await _infos(connection, await index.newest(wanted, sys.maxsize))
+        candidates = await _infos(connection, await index.newest(wanted, sys.maxsize), report)
         matching = [info for info in candidates if info.status_text in wanted.words]
         return RunList(matching[:limit], truncated=len(matching) > limit)
     found = await index.newest(wanted, limit + 1)
-    return RunList(await _infos(connection, found[:limit]), truncated=len(found) > limit)
+    return RunList(await _infos(connection, found[:limit], report), truncated=len(found) > limit)
 
 
-async def _infos(connection: Connection, runs: list[RunSnapshot]) -> list[RunInfo]:
+async def _infos(connection: Connection, runs: list[RunSnapshot], report: Report = no_report) -> list[RunInfo]:
     infos: list[RunInfo] = []
-    for start in range(0, len(runs), _INFOS_AT_ONCE):
-        batch = runs[start : start + _INFOS_AT_ONCE]
+    for batch in _in_batches(report, "Listing", runs):
         infos += await asyncio.gather(*(info_now(connection, run) for run in batch))
     return infos
 
 
+def _figures(book: Book, runs: list[str], *, values: bool) -> list[RunFigures]:
+    figures: list[RunFigures] = []
+    with reading_progress() as report:
+        for batch in _in_batches(report, "Counting tokens", runs):
+            figures += book.core.service.call(figures_of, book.core.connection, batch, values=values)
+    return figures
+
+
+def _in_batches(report: Report, activity: str, runs: list[T]) -> Iterator[list[T]]:
+    """Yield the runs in batches, and report the progress between two batches."""
+    for start in range(0, len(runs), _RUNS_AT_ONCE):
+        if start:
+            report(activity, start, len(runs))
+        yield runs[start : start + _RUNS_AT_ONCE]
+
+
 def static_view(book: Book) -> dict[str, str]:
     """Render the newest runs of an open book, for a front end without widgets."""
-    return _with_tokens(book.core.service.call(_static_dashboard, book.core.connection), book)
+    return _with_tokens(book.core.service.call(_static_dashboard, book.core.connection), book, {})
 
 
 async def _static_dashboard(connection: Connection) -> Dashboard:
@@ -205,14 +222,14 @@ async def _static_dashboard(connection: Connection) -> Dashboard:
     return views.dashboard.dashboard(lines + others, _LINES)
 
 
-def _with_tokens(table: Dashboard, book: Book | None) -> dict[str, str]:
-    """Render a table of runs. Their tokens are left out if the book is closed or unavailable."""
+def _with_tokens(table: Dashboard, book: Book | None, tokens: dict[str, int | None]) -> dict[str, str]:
+    """Render a table of runs, and add missing counts to `tokens`. A closed or unavailable book shows no tokens."""
     if book is not None:
-        runs = [line.run for line in table.lines if not line.size]
+        runs = [line.run for line in table.lines if not line.size and line.run not in tokens]
         with contextlib.suppress(AgentbookError):
             book.core.check_open()
-            figures = book.core.service.call(figures_of, book.core.connection, runs, values=False)
-            tokens = {run: spent.tokens for run, spent in zip(runs, figures, strict=True)}
+            figures = _figures(book, runs, values=False)
+            tokens |= {run: spent.tokens for run, spent in zip(runs, figures, strict=True)}
             table = replace(table, lines=tuple(replace(line, tokens=tokens.get(line.run)) for line in table.lines))
     return table._repr_mimebundle_()  # pyright: ignore[reportPrivateUsage] - IPython's name for it
 

@@ -170,6 +170,11 @@ class RunQuery:
     batch: str = ""
     empty: str = NO_RUNS
 
+    @property
+    def needs_all(self) -> bool:
+        """True for a search or a sort, which the index of runs cannot answer."""
+        return bool(self.text or self.by)
+
     def finds(self, line: RunLine) -> bool:
         if self.pending and not line.person:
             return False
@@ -202,6 +207,7 @@ class Dashboard:
         halts: the groups of equal halts among the matching runs.
         missing: the segments of the index to read next, because they may have runs that belong in `lines`.
         note: the text below a static table, instead of the number of runs that are not shown.
+        progress: while a search or a sort is incomplete, its activity, the runs that are done, and their total.
     """
 
     lines: tuple[RunLine, ...] = ()
@@ -213,6 +219,7 @@ class Dashboard:
     halts: tuple[HaltGroup, ...] = ()
     missing: tuple[int, ...] = ()
     note: str = ""
+    progress: tuple[str, int, int] | None = None
 
     @property
     def title(self) -> str:
@@ -250,7 +257,15 @@ class Dashboard:
             "pending": self.query.pending,
             "batch": self.query.batch,
             "halts": to_jsonable_python(self.halts),
+            "text": self.query.text,
+            "progress": self._progress_json(),
         }
+
+    def _progress_json(self) -> JsonValue:
+        if self.progress is None:
+            return None
+        activity, done, total = self.progress
+        return {"text": words.progress(activity, done, total), "fraction": done / total}
 
     def __str__(self) -> str:
         parts = [words.joined("runs", self.headline, self.alarm)]
@@ -350,6 +365,9 @@ def dashboard(runs: Sequence[RunLine], limit: int, query: RunQuery | None = None
     if query.batch:
         runs = [line for line in runs if line.batch == query.batch]
     found = sorted(filter(query.finds, runs), key=lambda line: line.created)
+    unread = [line for line in found if isinstance(line, UnreadRuns)]
+    if query.needs_all:  # a placeholder says neither whether its runs match, nor where they belong
+        found = [line for line in found if not isinstance(line, UnreadRuns)]
     # Oldest first, so that a new question does not move another one's button from under the pointer.
     pending = [line for line in found if line.person]
     others = [line for line in found if not line.person]
@@ -366,7 +384,12 @@ def dashboard(runs: Sequence[RunLine], limit: int, query: RunQuery | None = None
     for line in runs:
         counts[line.status] += _weight(line)
     people = sum(line.person for line in runs)
-    return Dashboard(lines, more, dict(counts), people, trouble, query, halts, _missing(found, first, query))
+    progress = None
+    if query.needs_all and unread:
+        done = counts.total() - sum(line.size for line in unread)
+        progress = "Searching" if query.text else "Sorting", done, counts.total()
+    missing = _missing(unread, found, first, query)
+    return Dashboard(lines, more, dict(counts), people, trouble, query, halts, missing, progress=progress)
 
 
 def _weight(line: RunLine) -> int:
@@ -374,10 +397,11 @@ def _weight(line: RunLine) -> int:
     return line.size if isinstance(line, UnreadRuns) else 1
 
 
-def _missing(found: Sequence[RunLine], first: Sequence[RunLine], query: RunQuery) -> tuple[int, ...]:
+def _missing(
+    unread: Sequence[UnreadRuns], found: Sequence[RunLine], first: Sequence[RunLine], query: RunQuery
+) -> tuple[int, ...]:
     """Return the segments to read next: all for a search or a sort, and otherwise the first that would be shown."""
-    unread = [line for line in found if isinstance(line, UnreadRuns)]
-    if query.text or query.by:
+    if query.needs_all:
         return tuple(sorted({line.segment for line in unread}, reverse=True))
     with_notes = {line.batch for line in unread if line.detail}
     for line in first:

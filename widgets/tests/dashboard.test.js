@@ -167,3 +167,20 @@ test("closing leaves nothing behind", async () => {
   assert.equal(model.heard.size, 0);
   assert.equal(el.children.length, 0);
 });
+
+test("a search shows its progress, and says that nothing matches only at its end", async () => {
+  const { model, el } = await open([line("a")]);
+  const tools = el.querySelector(".ab-filter");
+  tools.querySelector("input").value = "new";
+  model.tell(runs([], { text: "old" }));
+  await drawn();
+  assert.doesNotMatch(tools.textContent, /No run matches/);
+  model.tell(runs([], { text: "new", progress: { text: "Searching: 1 of 4 runs", fraction: 0.25 } }));
+  await drawn();
+  assert.match(tools.querySelector("label:not([hidden])").textContent, /1 of 4 runs/);
+  assert.doesNotMatch(tools.textContent, /No run matches/);
+  model.tell(runs([], { text: "new" }));
+  await drawn();
+  assert.match(tools.textContent, /No run matches/);
+  assert.ok(tools.querySelector("label").hidden);
+});

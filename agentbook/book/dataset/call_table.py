@@ -17,7 +17,7 @@ from agentbook.base.errors import JournalError, UsageError
 from agentbook.base.ids import root_of
 from agentbook.base.times import When
 from agentbook.book.dataset.journal_scan import JournalScan, RunTree
-from agentbook.book.dataset.progress import reading_progress
+from agentbook.book.reading.progress import reading_progress
 from agentbook.book.runtime.services import Runtime
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.payloads import filled_to_show
@@ -147,7 +147,7 @@ class CallTable:
                 with storage.unless_unreadable(tree.root, self.unreadable):
                     rows = self._rows(tree.root, messages or scan.read_alone(tree))
                 self._free_histories()
-                report(done, len(trees))
+                report("Reading calls", done, len(trees))
                 if rows:
                     yield tree.root, rows
         tool = self._wanted.tool

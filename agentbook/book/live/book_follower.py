@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
@@ -20,6 +21,7 @@ from agentbook.book.live.dashboard_runs import DashboardRuns, has_row
 from agentbook.book.live.followers import CONNECTION_SECONDS, report, trouble_of
 from agentbook.book.reading.live_facts import asks_of
 from agentbook.book.reading.outcome import newest_answer, resting, turns_of
+from agentbook.book.reading.progress import REFRESH_SECONDS
 from agentbook.durable.journal.records import decode
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
@@ -49,6 +51,9 @@ class LiveRuns:
     """Follows the runs of a book, and notifies its listeners of changes.
 
     Tokens are counted incrementally, one run at a time, and only for the runs that are shown.
+
+    A search or a sort reads in slices of time. After each slice, the listeners call `now`, which requests the next one.
+    So they show the progress, and the reading stops when no listener has such a query any more.
     """
 
     def __init__(self, book: Book) -> None:
@@ -64,7 +69,8 @@ class LiveRuns:
         self._children: dict[str, set[str]] = {}  # root -> the runs of its sub-agents
         self._shown: dict[str, None] = {}
         self._source = DashboardRuns(book.core.connection, self._take)
-        self._incomplete: set[tuple[int, RunQuery]] = set()
+        self._incomplete: Callable[[], Dashboard] | None = None
+        self._uncounted: list[str] = []
         self._must_recount = False
         self._trouble = ""
         self._listeners: dict[int, Callable[[], None]] = {}
@@ -73,11 +79,11 @@ class LiveRuns:
         self._following: asyncio.Task[None] | None = None
 
     async def dashboard(self, limit: int, query: RunQuery) -> Dashboard:
-        """Return the current dashboard. The first call reads the runs."""
+        """Return the current dashboard. The first call reads the runs. A search or a sort may still be incomplete."""
         self._follow()
         await self._ready.wait()
-        if not self._trouble:
-            await self._complete(limit, query)
+        if not self._trouble and not query.needs_all:
+            await self._source.complete(partial(self._select, limit, query))
         self.now(limit, query)  # notes which runs are shown
         # Include pending requests, or a page that reconnects would drop a question that the user is answering.
         with suppress(TimeoutError):
@@ -88,16 +94,15 @@ class LiveRuns:
     def _select(self, limit: int, query: RunQuery) -> Dashboard:
         return dashboard([*self._lines.values(), *self._source.unread], limit, query, trouble=self._trouble)
 
-    async def _complete(self, limit: int, query: RunQuery) -> None:
-        await self._source.complete(partial(self._select, limit, query))
-
     async def _read_older(self) -> None:
         try:
             if self._must_recount:
                 self._must_recount = False
                 await self._source.recount()
-            while self._incomplete:
-                await self._complete(*self._incomplete.pop())
+            incomplete = self._incomplete
+            self._incomplete = None
+            if incomplete is not None:
+                await self._source.complete(incomplete, REFRESH_SECONDS)
         except JournalError as error:
             log.debug("could not read older runs, will retry: %s", error)
             self._must_recount = True
@@ -106,16 +111,25 @@ class LiveRuns:
     def now(self, limit: int, query: RunQuery) -> Dashboard:
         shown = self._select(limit, query)
         if shown.missing:
-            self._incomplete.add((limit, query))
+            self._incomplete = partial(self._select, limit, query)
             self._changed.set()
-        if query.by == "tokens":  # to be sorted by their tokens, all must be counted
-            wanted = dict.fromkeys(self._lines)
-        else:
-            wanted = dict.fromkeys(line.run for line in shown.lines if not line.size)
+        elif query.by == "tokens":  # to be sorted by their tokens, all must be counted
+            shown = replace(shown, progress=self._request_counts())
+        wanted = dict.fromkeys(line.run for line in shown.lines if not line.size)
         if not wanted.keys() <= self._shown.keys():
             self._shown.update(wanted)
             self._changed.set()
         return shown
+
+    def _request_counts(self) -> tuple[str, int, int] | None:
+        """Request the tokens of all runs, and return the progress. Runs in flight would make the bar flicker."""
+        self._uncounted = [run for run in self._lines if self._outdated(run)]
+        if self._uncounted:
+            self._changed.set()
+        left = sum(run not in self._counted and self._runs[run].ended for run in self._uncounted)
+        if not left:
+            return None
+        return "Counting tokens", len(self._lines) - left, len(self._lines)
 
     def settled(self, run: str) -> None:
         """Reload a run's pending requests, because a user has settled one."""
@@ -152,7 +166,11 @@ class LiveRuns:
                 async with self._reading_asks:
                     await self._read_asks()
                 await self._read_answers()
-                await self._count()
+                self._shown = {run: None for run in self._shown if run in self._lines}
+                await self._count(list(self._shown))
+                uncounted = self._uncounted
+                self._uncounted = []
+                await self._count(uncounted, REFRESH_SECONDS)
                 await self._changed.wait()
                 await asyncio.sleep(_RUNS_BATCH_SECONDS)
 
@@ -273,22 +291,27 @@ class LiveRuns:
                 self._changed.set()
             await asyncio.sleep(CONNECTION_SECONDS)
 
-    async def _count(self) -> None:
-        for run in list(self._shown):
-            if run not in self._lines:
-                del self._shown[run]
-                continue
-            for member in self._family(run):
-                counted = self._counted.get(member)
-                stored = self._stored.get(member, 0)
-                if counted is None or counted.snapshot_seq != stored:
-                    try:
-                        await self._count_run(member, stored)
-                    except JournalError as error:
-                        log.debug("run %s: tokens not counted: %s", member, error)
-                        return
+    async def _count(self, runs: Iterable[str], seconds: float = math.inf) -> None:
+        deadline = time.monotonic() + seconds
+        for run in runs:
+            for member in self._outdated(run):
+                try:
+                    await self._count_run(member, self._stored.get(member, 0))
+                except JournalError as error:
+                    log.debug("run %s: tokens not counted: %s", member, error)
+                    return
             if run in self._lines:
                 self._update(run, tokens=self._total(run))
+            if time.monotonic() >= deadline:
+                return
+
+    def _outdated(self, run: str) -> list[str]:
+        """Return those of a run and its sub-agents whose tokens have not been counted since their last change."""
+        return [
+            member
+            for member in self._family(run)
+            if member not in self._counted or self._counted[member].snapshot_seq != self._stored.get(member, 0)
+        ]
 
     async def _count_run(self, run: str, stored: int) -> None:
         _, last, total = self._counted.get(run, _TokenCount())

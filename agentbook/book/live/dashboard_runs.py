@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections.abc import Callable
 
 from agentbook.durable.runs.run_index import Entry, Group, RunIndex, Segment, read_spans, recount
@@ -39,13 +41,16 @@ class DashboardRuns:
         await self.recount()
         return index.reached
 
-    async def complete(self, shown: Callable[[], Dashboard]) -> None:
-        """Read segments until the dashboard lacks no run."""
+    async def complete(self, shown: Callable[[], Dashboard], seconds: float = math.inf) -> None:
+        """Read segments until the dashboard lacks no run, or for about `seconds`."""
         async with self._reading:
             missing = shown().missing
+            deadline = time.monotonic() + seconds
             while missing:
                 for start in range(0, len(missing), _SEGMENTS_AT_ONCE):
                     await self._read_segments(missing[start : start + _SEGMENTS_AT_ONCE])
+                    if time.monotonic() >= deadline:
+                        return
                 missing = shown().missing
 
     async def _read_segments(self, numbers: tuple[int, ...]) -> None:

@@ -126,6 +126,21 @@ class LoopThread:
             future.cancel()
             raise
 
+    def call_polling(self, function: Callable[[], Coroutine[Any, Any, T]], poll: Callable[[], None]) -> T:
+        """Block like `call`, and call `poll` on the caller's thread several times a second, and at the end."""
+        refuse_on_our_loops("This method of Book or Run")
+        future = self.submit(function())
+        try:
+            with waiting_for_book(_LASTING_REQUEST_SECONDS):
+                while True:
+                    concurrent.futures.wait([future], _TICK_SECONDS)
+                    is_done = future.done()
+                    poll()
+                    if is_done:
+                        return waited(future)
+        finally:
+            future.cancel()
+
     async def acall(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop and await it from another loop. Cancelling the caller cancels the work."""
         if self.closing:  # a stopping loop would accept the work and never run it

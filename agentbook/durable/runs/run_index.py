@@ -14,7 +14,7 @@ import math
 import struct
 import zlib
 from collections import Counter
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -51,6 +51,13 @@ _LABEL_BYTES = 512
 """The size of a segment's Bloom filter. With 400 different labels, it causes a needless read once in 100 queries."""
 
 _ALL = ">"  # the server matches this without examining the subjects, unlike ``run.*``
+
+Report = Callable[[str, int, int], None]
+"""Receives the progress of a long read: its activity, the number of runs that are done, and their total."""
+
+
+def no_report(activity: str, done: int, total: int) -> None:
+    """Ignore the progress of a read."""
 
 
 class Entry(NamedTuple):
@@ -140,19 +147,20 @@ class RunIndex:
 
     connection: Connection
     segments: list[Segment]
+    report: Report
     recent: dict[str, Entry] = field(default_factory=dict[str, Entry])
     reached: int = 0
 
     @classmethod
-    async def read(cls, connection: Connection) -> RunIndex:
+    async def read(cls, connection: Connection, report: Report = no_report) -> RunIndex:
         """Load the index and bring it up to date. Save it for the next reader if it has changed."""
         saved = await _load(connection)
         segments = await recount(connection, await _anchored(connection, saved))
-        index = cls(connection, segments)
+        index = cls(connection, segments, report)
         last_seq, messages = await _stream_state(connection)
         size = max(SEGMENT_SIZE, messages // _SEGMENTS)
         await index._merge(size)
-        await index._extend(last_seq, size)
+        await index._extend(last_seq, messages, size)
         if index.segments != saved:
             await index._save()
         return index
@@ -180,8 +188,10 @@ class RunIndex:
         candidates = _candidates(self.segments, wanted)
         found: list[Entry] = []
         runs = _matching(self.recent.values(), wanted)
+        total = _runs_in(candidates)
         taken = 0
         while candidates and not _is_complete(runs, limit, candidates[-1].newest):
+            self.report("Searching", total - _runs_in(candidates), total)
             count = max(taken, 1)  # doubles, so that a long list needs few requests
             spans = [span for candidate in candidates[-count:] for span in candidate.spans]
             del candidates[-count:]
@@ -209,7 +219,7 @@ class RunIndex:
         self.recent[entry.run] = entry
         self.reached = entry.seq
 
-    async def _extend(self, last_seq: int, size: int) -> None:
+    async def _extend(self, last_seq: int, messages: int, size: int) -> None:
         if self.segments:
             self.reached = self.segments[-1].span.last
         first = self.reached + 1
@@ -220,6 +230,7 @@ class RunIndex:
             self.segments.append(_summarize(first, self.reached, self._with_recent(())))
             self.recent = {}
             first = self.reached + 1
+            self.report("Indexing", min(_size(self.segments), messages), messages)
             if len(self.segments) % _SAVE_EVERY == 0:
                 await self._save()
 
@@ -441,6 +452,10 @@ def _candidates(segments: Iterable[Segment], wanted: RunFilter) -> list[_Candida
             spans = segment.unfinished
         candidates.append(_Candidate(max(group.newest for group in groups), spans))
     return sorted(candidates)
+
+
+def _runs_in(candidates: Iterable[_Candidate]) -> int:
+    return sum(span.size for candidate in candidates for span in candidate.spans)
 
 
 def _may_match(group: Group, wanted: RunFilter) -> bool:

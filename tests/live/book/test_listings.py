@@ -1,8 +1,9 @@
 """Listings filter their runs, say when they are truncated, and do not read a book's history."""
 
 import asyncio
+import io
 import json
-from contextlib import suppress
+from contextlib import closing, redirect_stderr, suppress
 from datetime import UTC, date, datetime, timedelta
 
 import pytest
@@ -15,9 +16,12 @@ from typer.testing import CliRunner
 import agentbook
 from agentbook import AgentbookWarning, OutcomeUnknown, workflow
 from agentbook.base.errors import ResumeHalt, UsageError
+from agentbook.book.live import book_follower, dashboard_runs
 from agentbook.book.live.book_follower import LiveRuns
+from agentbook.book.live.presenters import DashboardPresenter
 from agentbook.book.monitoring.diagnosis import count_runs
 from agentbook.book.monitoring.metrics import MetricsReader
+from agentbook.book.reading import progress
 from agentbook.cli.app import app
 from agentbook.durable.runs import periodic_repair, storage
 from agentbook.durable.runs.run_index import SEGMENT_SIZE
@@ -108,6 +112,108 @@ def test_a_live_dashboard_counts_and_searches_the_runs_that_it_has_not_read(unau
     book.purge("original-100")
     wait_until(lambda: book.core.service.call(shown).counts == {"completed": 299})
     wait_until(lambda: book.core.service.call(shown, "original-101").lines)
+
+
+@pytest.fixture
+def short_slices(monkeypatch):
+    monkeypatch.setattr(book_follower, "REFRESH_SECONDS", 0)
+    monkeypatch.setattr(book_follower, "_RUNS_BATCH_SECONDS", 0)
+    monkeypatch.setattr(dashboard_runs, "_SEGMENTS_AT_ONCE", 1)
+
+
+async def states_until_complete(book, query):
+    sent = asyncio.Queue()
+    with closing(LiveRuns(book)) as live:
+        await DashboardPresenter(sent.put_nowait, live, query).answer({"type": "snapshot"})
+        states = [sent.get_nowait()["dashboard"]]
+        while states[-1].get("progress"):
+            states.append(await sent.get())
+    return states
+
+
+def test_a_search_shows_its_progress_and_the_matches_so_far(unaudited, short_slices):
+    fill(unaudited, 300)
+    *partial, last = unaudited.core.service.call(states_until_complete, unaudited, RunQuery(text="99"))
+    texts = dict.fromkeys(state["progress"]["text"] for state in partial)
+    assert list(texts) == [f"Searching: {done} of 300 runs" for done in (44, 108, 172, 236)]
+    assert ["original-199"] in [state["order"] for state in partial]
+    assert not any(state["more"] for state in partial)
+    assert last["order"] == ["original-199", "original-99"]
+
+
+def test_a_sort_by_tokens_shows_its_progress_until_all_are_counted(unaudited, short_slices):
+    async def model(_):
+        return agentbook.ModelReply(text="Done.", usage={"input_tokens": 20, "output_tokens": 5})
+
+    book = unaudited
+    fill(book, 100)
+    book.start(agentbook.Agent("clerk", model=model), "Go.", run_id="costly").wait()
+    for number in range(25):  # these fill the table
+        book.start(echo, number).wait()
+    *partial, last = book.core.service.call(states_until_complete, book, RunQuery(by="tokens", descending=True))
+    assert {state["progress"]["text"].partition(":")[0] for state in partial} == {"Sorting", "Counting tokens"}
+    assert last["order"][0] == "costly"
+
+
+def test_a_search_that_is_cleared_stops_reading(unaudited, short_slices):
+    fill(unaudited, 1000)
+    unaudited.runs()  # builds the index
+
+    async def search_and_clear(book):
+        with closing(LiveRuns(book)) as live:
+            presenter = DashboardPresenter(lambda _: None, live, RunQuery())
+            await presenter.answer({"type": "snapshot"})
+            refreshed = asyncio.Event()
+            live.listen(0, refreshed.set)
+            with messages_read() as subjects:
+                for text in ("n", "no", ""):
+                    await presenter.answer({"type": "find", "text": text})
+                for _ in range(10):
+                    refreshed.clear()
+                    live.settled("original")  # causes a refresh
+                    await refreshed.wait()
+        return subjects
+
+    with agentbook.open(settings=unaudited.settings, engine=False) as book:
+        unaudited.close()  # its engine would read snapshots too
+        assert len(book.core.service.call(search_and_clear, book)) < 3 * SEGMENT_SIZE
+
+
+class Terminal(io.StringIO):
+    def isatty(self):
+        return True
+
+
+def test_long_reads_show_progress_only_on_a_terminal(unaudited, monkeypatch, capsys):
+    book = unaudited
+    fill(book, 110)
+    monkeypatch.setattr(progress, "REFRESH_SECONDS", 0)
+    monkeypatch.setenv("TERM", "xterm")
+    runs = book.runs(limit=None)
+    reads = {
+        "Searching: 0 of 64 runs": lambda: book.runs(label="customer=of-original-7"),
+        "Listing: 100 of 110 runs": lambda: book.runs(limit=None),
+        "Counting tokens: 100 of 110 runs": runs.to_frame,
+        "Reading calls: 109 of 110 runs": runs.graph,
+        "Reading costs: 109 of 110 runs": book.costs,
+    }
+    for text, read in reads.items():
+        with redirect_stderr(Terminal()) as terminal:
+            read()
+        assert text in terminal.getvalue()
+    book.costs()
+    assert capsys.readouterr() == ("", "")
+
+
+def test_a_list_reads_its_tokens_once(unaudited):
+    fill(unaudited, 1)
+    with agentbook.open(settings=unaudited.settings, engine=False) as book:
+        unaudited.close()  # its engine would read snapshots too
+        runs = book.runs()
+        first = runs._repr_mimebundle_()
+        with messages_read() as subjects:
+            assert runs._repr_mimebundle_() == first
+        assert subjects == []
 
 
 def test_a_truncated_list_says_so(unaudited):

@@ -1,0 +1,97 @@
+"""Shows how many runs a long read has finished, in a notebook or on a terminal. The bar disappears at the end."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, TypeVar
+
+from agentbook.base.optional_libraries import ipython_display
+from agentbook.book.runtime.loop_thread import LoopThread, process_kind
+from agentbook.durable.runs.run_index import Report
+from agentbook.views import words
+
+T = TypeVar("T")
+
+REFRESH_SECONDS = 0.5
+"""A read that is quicker than this shows nothing."""
+
+
+@contextmanager
+def reading_progress(*, is_wanted: bool = True) -> Generator[Report]:
+    """Yield the function that reports progress. It is cheap enough to call for every run."""
+    is_kernel = process_kind() == "kernel"
+    is_terminal = sys.stderr is not None and sys.stderr.isatty()  # pyright: ignore[reportUnnecessaryComparison] - None under pythonw
+    # A bar from a tool's or a web server's thread would appear in unrelated output.
+    is_foreground = threading.current_thread() is threading.main_thread()
+    is_shown = is_wanted and is_foreground and (is_kernel or is_terminal)
+    bar = _notebook_bar if is_kernel else _terminal_bar
+    draw: Report | None = None
+    due = time.monotonic() + REFRESH_SECONDS
+
+    def report(activity: str, done: int, total: int) -> None:
+        nonlocal draw, due
+        if not is_shown or time.monotonic() < due:
+            return
+        if draw is None:
+            draw = displays.enter_context(bar())
+        draw(activity, done, total)
+        due = time.monotonic() + REFRESH_SECONDS
+
+    with ExitStack() as displays:
+        yield report
+
+
+def reporting(report: Report, activity: str, runs: Sequence[T]) -> Iterator[T]:
+    """Yield each run, and report how many the caller has finished."""
+    for done, run in enumerate(runs):
+        report(activity, done, len(runs))
+        yield run
+
+
+def call_reporting(service: LoopThread, read: Callable[[Report], Coroutine[Any, Any, T]], report: Report) -> T:
+    """Run `read` on the service loop. Report its progress on the caller's thread, whose output belongs to the cell."""
+    latest: tuple[str, int, int] | None = None
+
+    def remember(activity: str, done: int, total: int) -> None:
+        nonlocal latest
+        latest = activity, done, total
+
+    def poll() -> None:
+        if latest is not None:
+            report(*latest)
+
+    return service.call_polling(lambda: read(remember), poll)
+
+
+@contextmanager
+def _notebook_bar() -> Generator[Report]:
+    empty = {"text/plain": "", "text/html": ""}
+    handle = ipython_display(empty, raw=True, display_id=True)
+
+    def draw(activity: str, done: int, total: int) -> None:
+        text = words.progress(activity, done, total)
+        html = f'<label><progress value="{done}" max="{total}"></progress> {text}</label>'
+        handle.update({"text/plain": text, "text/html": html}, raw=True)
+
+    try:
+        yield draw
+    finally:
+        handle.update(empty, raw=True)
+
+
+@contextmanager
+def _terminal_bar() -> Generator[Report]:
+    from rich.console import Console
+    from rich.progress import Progress
+
+    with Progress(console=Console(stderr=True), transient=True, redirect_stdout=False) as bar:
+        task = bar.add_task("")
+
+        def draw(activity: str, done: int, total: int) -> None:
+            bar.update(task, description=words.progress(activity, done, total), completed=done, total=total)
+
+        yield draw
