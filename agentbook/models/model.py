@@ -70,7 +70,7 @@ class Model(Protocol):
         ...
 
 
-class RemoteModel(Protocol):
+class RemoteModel(Model, Protocol):
     """A model with prerequisites, such as an API key."""
 
     def check(self) -> None:
