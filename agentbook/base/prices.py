@@ -195,8 +195,9 @@ def _list_price(request: _Request) -> float | None:
     counts = {unit: count for unit, count in request.counts.items() if count}
     # The list rejects counts that may overlap, such as audio and cached tokens, unless the overlap is reported too.
     plain = {unit: count for unit, count in counts.items() if unit in _TOTALS + _SUBTOTALS}
+    candidates = [counts] if plain == counts else [counts, plain]
     for model, seller in _entries(request):
-        for units in (counts, plain):
+        for units in candidates:
             with suppress(LookupError, ValueError):
                 price = calc_price(Usage(**units), model, price_context=request.context, **seller)
                 return float(price.total_price)
@@ -207,7 +208,7 @@ def _entries(request: _Request) -> Iterator[tuple[str, Json]]:
     """Yield where the price list may have a request's model: under its address, its provider, or its maker."""
     if request.provider in _LOCAL_SERVERS:
         return
-    for model in request.models:
+    for model in dict.fromkeys(request.models):
         if request.url:
             yield model, {"provider_api_url": request.url}
         if request.provider not in ("", "openai", "litellm"):  # these name an API that any server may offer

@@ -60,7 +60,7 @@ _TRUNCATED = {
 
 
 class _Message(BaseModel):
-    __slots__ = ("_as_sent", "_in_state")  # caches of conversions. Copies and comparisons ignore slots.
+    __slots__ = ("_as_sent", "_for_provider", "_in_state")  # cached conversions. Copies and comparisons ignore slots.
 
     model_config = ConfigDict(frozen=True, extra="forbid", defer_build=codec.DEFER_BUILD)
 

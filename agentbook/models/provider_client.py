@@ -104,8 +104,7 @@ class Client:
     def __init__(self, name: str, model: object, settings: Mapping[str, Any]) -> None:
         self.name = name
         self._model_or_name = model
-        # agentbook retries requests itself, so that every failed attempt is visible.
-        self._settings = cast(ModelSettings, {"max_retries": 0, **settings})
+        self._settings = dict(settings)
         self._connections: WeakKeyDictionary[asyncio.AbstractEventLoop, Connections] = WeakKeyDictionary()
         built = self._built = self._make()
         self.streams = not (isinstance(built, FunctionModel) and built.stream_function is None)
@@ -148,7 +147,7 @@ class Client:
                     response = await direct.model_request(
                         model,
                         messages_of(request),
-                        model_settings=self._settings,
+                        model_settings=self._settings_for(model),
                         model_request_parameters=parameters_of(request),
                     )
             yield self._reply_of(response, meter)
@@ -159,7 +158,7 @@ class Client:
                 streaming = direct.model_request_stream(
                     model,
                     messages_of(request),
-                    model_settings=self._settings,
+                    model_settings=self._settings_for(model),
                     model_request_parameters=parameters_of(request),
                 )
                 with Meter(model).listening() as meter:
@@ -173,6 +172,13 @@ class Client:
                         yield text
                 response = calls.separated(answer.get())
             yield self._reply_of(response, meter)
+
+    def _settings_for(self, model: Model) -> ModelSettings:
+        """Return the settings without the SDK's retries: agentbook retries itself, so that every failure is visible."""
+        client: object = getattr(model, "client", None)
+        # With this setting, Pydantic AI copies the client for each request, and each copy first waits for a thread.
+        no_retries = {} if getattr(client, "max_retries", None) == 0 else {"max_retries": 0}
+        return cast(ModelSettings, {**no_retries, **self._settings})
 
     def _reply_of(self, response: ModelResponse, meter: Meter) -> ModelReply:
         reply = reply_of(meter.priced(response), self.name)
@@ -240,11 +246,17 @@ class Client:
 
 
 def _provider(name: str) -> Provider[Any]:
+    """Create a provider, and turn off its client's retries if the client has that option."""
+    provider: Provider[Any]
     if name == "ollama" and not os.environ.get("OLLAMA_BASE_URL"):
         from pydantic_ai.providers.ollama import OllamaProvider
 
-        return OllamaProvider(base_url=OLLAMA)
-    return infer_provider(name)
+        provider = OllamaProvider(base_url=OLLAMA)
+    else:
+        provider = infer_provider(name)
+    if hasattr(provider.client, "max_retries"):
+        provider.client.max_retries = 0
+    return provider
 
 
 def secrets_of(model: Model) -> dict[str, str]:

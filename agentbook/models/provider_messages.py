@@ -96,18 +96,31 @@ def messages_of(request: ModelRequest) -> list[ModelMessage]:
     """Convert the conversation. All messages between two replies become one request, with tool results first."""
     messages: list[ModelMessage] = []
     parts: list[ModelRequestPart] = []
-    for message in request.messages:
-        match message:
-            case UserMessage():
-                parts.append(UserPromptPart(content_of(message.content)))
-            case ToolMessage():
-                parts.append(_result(message))
-            case AssistantMessage():
-                messages.append(ProviderRequest(parts=parts))
-                messages.append(response_of(message))
-                parts = []
+    for converted in map(_for_provider, request.messages):
+        if isinstance(converted, ModelResponse):
+            messages.append(ProviderRequest(parts=parts))
+            messages.append(converted)
+            parts = []
+        else:
+            parts.append(converted)
     messages.append(ProviderRequest(parts=parts, instructions=request.system or None))
     return messages
+
+
+def _for_provider(message: Message) -> ModelRequestPart | ModelResponse:
+    """Convert a message only once, although every later request of the conversation repeats it."""
+    converted: ModelRequestPart | ModelResponse | None = getattr(message, "_for_provider", None)
+    if converted is not None:
+        return converted
+    match message:
+        case UserMessage():
+            converted = UserPromptPart(content_of(message.content))
+        case ToolMessage():
+            converted = _result(message)
+        case AssistantMessage():
+            converted = response_of(message)
+    object.__setattr__(message, "_for_provider", converted)
+    return converted
 
 
 def parameters_of(request: ModelRequest) -> ModelRequestParameters:

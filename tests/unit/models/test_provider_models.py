@@ -5,12 +5,14 @@ import json
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing
 
 import pytest
 from hypothesis import given, settings
 from providers.script import Answer, Call, Cut, Refusal
 from providers.server import KEY
+from pydantic_ai.models import infer_model
 from pydantic_ai.models.test import TestModel
 from support.generated_streams import Part, Reply, as_response, chat_events, replies
 from support.tiers import times
@@ -20,6 +22,7 @@ from agentbook.base import codec
 from agentbook.base.errors import ConfigError, ModelError
 from agentbook.durable.journal.records import ErrorInfo, Interruption
 from agentbook.models import Image, ModelRequest, ProviderModel, ToolMessage, ToolSpec, UserMessage
+from agentbook.models.provider_messages import messages_of
 
 CHAT, ANTHROPIC, RESPONSES = "openai-chat:some-local-model", "anthropic:claude-sonnet-5-5", "openai:gpt-6.1-terra"
 GOOGLE = "google:gemini-3.8-flash"
@@ -62,6 +65,45 @@ def test_unusable_provider_error_includes_advice(name, told):
     with pytest.raises(ConfigError, match=told) as caught:
         ProviderModel(name).check()
     assert "\n" not in str(caught.value)
+
+
+@pytest.mark.parametrize("name", [CHAT, ANTHROPIC, RESPONSES])
+def test_later_requests_do_not_set_up_a_client_in_a_thread(provider, name):
+    provider.say(Answer("Hello."))
+    model = ProviderModel(name)
+    submitted = []
+
+    class Counting(ThreadPoolExecutor):
+        def submit(self, function, *args):
+            submitted.append(function)
+            return super().submit(function, *args)
+
+    async def ask_twice():
+        asyncio.get_running_loop().set_default_executor(Counting())
+        await model.respond(FIRST)
+        submitted.clear()
+        await model.respond(FIRST)
+
+    asyncio.run(ask_twice())
+    assert submitted == []
+
+
+def test_the_users_own_client_neither_retries_nor_is_changed(provider):
+    provider.say(Refusal(500), Answer("Hello."))
+    own = infer_model(RESPONSES)
+    own.client.max_retries = 3
+    with pytest.raises(ModelError, match="server error"):
+        ask(ProviderModel(own))
+    assert own.client.max_retries == 3
+
+
+def test_a_message_is_converted_once_and_its_edited_copy_again():
+    message = UserMessage(content="first")
+    [earlier] = messages_of(FIRST.model_copy(update={"messages": [message]}))
+    edited = message.model_copy(update={"content": "second"})
+    [later] = messages_of(FIRST.model_copy(update={"messages": [message, edited]}))
+    assert later.parts[0] is earlier.parts[0]
+    assert later.parts[1].content == "second"
 
 
 def test_pydantic_ai_model_is_accepted():
