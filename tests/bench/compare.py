@@ -1,6 +1,6 @@
 """`make bench-peers`: agentbook beside other durable-execution libraries, as a Markdown table.
 
-python -m bench.compare [--quick] [--runs N] [--limit SECONDS] [--report] [--only ROW,…] [WORKLOAD …]
+python -m bench.compare [--quick] [--runs N] [--report] [--only ROW,…] [WORKLOAD …]
 """
 
 from __future__ import annotations
@@ -146,8 +146,8 @@ def compare_agents(options: argparse.Namespace, heading: str) -> bool:
     """Print the table of agents, and return whether every measurement succeeded."""
     sizes = agents.QUICK if options.quick else agents.FULL
     names = [name for name in agents.ROWS if name in options.rows]
-    results = {name: agents.measure(name, sizes, options.limit) for name in names}
-    report = agents.report(results, sizes, options.limit)
+    results, idle = agents.measure(names, sizes)
+    report = agents.report(results, sizes, idle)
     print(f"\n{report}", flush=True)
     if options.report:
         updated = agents.replace_results(REPORT.read_text(), f"{heading}\n\n{report}")
@@ -185,7 +185,6 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("workloads", nargs="*", default=workloads, metavar="WORKLOAD", help=", ".join(workloads))
     parser.add_argument("--only", metavar="ROW,…", help=", ".join(rows))
     parser.add_argument("--runs", type=int, default=3, help="how often w1 to w6 are measured (default: 3)")
-    parser.add_argument("--limit", type=float, default=15, help="seconds for a measurement of agents (default: 15)")
     parser.add_argument("--report", action="store_true", help="write the table of agents into the benchmark report")
     parser.add_argument("--quick", action="store_true", help="small sizes, only to check that everything works")
     options = parser.parse_args()
@@ -193,8 +192,6 @@ def parse_options() -> argparse.Namespace:
     unknown = {*options.rows} - {*rows} | {*options.workloads} - {*workloads}
     if unknown:
         parser.error(f"unknown row or workload: {', '.join(sorted(unknown))}")
-    if options.limit <= 0:
-        parser.error("--limit must be a positive number of seconds")
     is_partial = options.quick or options.only or "agents" not in options.workloads
     if options.report and is_partial:
         parser.error("--report needs the workload `agents`, without --quick or --only")

@@ -21,10 +21,9 @@ async def read(page: int) -> str:
     return work.read(page)
 
 
-reader = Agent("reader", model=model, tools=[read], max_iterations=1000)
-
-
 class Peer(peer.Peer):
+    reader = Agent("reader", model=model, tools=[read], max_iterations=1000)
+
     async def answer(self, run_id: str) -> str:
-        run = await self._book.astart(reader, work.PROMPT, run_id=run_id)
+        run = await self._book.astart(self.reader, work.prompt(), run_id=run_id)
         return await run

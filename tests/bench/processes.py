@@ -7,8 +7,8 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -21,6 +21,7 @@ PEERS = {
     "unsafe": ("peer", "unsafe"),
     "safe": ("peer", "safe"),
     "agent": ("peer_agent", "safe"),
+    "openai": ("peer_openai", "safe"),
     "ours": ("ours", "unsafe"),
 }
 """The module of each of our own peers, and how it stores its steps."""
@@ -34,9 +35,10 @@ class Peer:
     Args:
         name: A key of `PEERS`, or the module of another library, which runs in the libraries' environment.
         url: The server's address. Empty if the peer starts its own server, or needs none.
+        environment: Further environment variables.
     """
 
-    def __init__(self, name: str, folder: Path, url: str = "") -> None:
+    def __init__(self, name: str, folder: Path, url: str = "", environment: Mapping[str, str] = {}) -> None:
         module, replay = PEERS.get(name, (name, ""))
         python = sys.executable if name in PEERS else INSTALLED / "bin" / "python"
         self.spawned = time.monotonic()
@@ -45,7 +47,7 @@ class Peer:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            env={**os.environ, "AGENTBOOK_BENCH_REPLAY": replay, "LANGSMITH_TRACING": "false"},
+            env={**os.environ, **environment, "AGENTBOOK_BENCH_REPLAY": replay, "LANGSMITH_TRACING": "false"},
         )
 
     @property
@@ -56,7 +58,8 @@ class Peer:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._process.stdin.close()
+        with suppress(BrokenPipeError):  # the process has died before it read its job
+            self._process.stdin.close()
         try:
             self._process.wait(20)
         except subprocess.TimeoutExpired:

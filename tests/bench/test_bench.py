@@ -5,10 +5,10 @@ from __future__ import annotations
 from statistics import median
 
 import pytest
-from support.deadlines import DEADLINE
 
 import bench.__main__ as command
 from bench import agents, compare
+from bench.processes import Row
 from bench.workloads import Figures, batch, calls, state, timeline, tries, w1, w3, w5_new, w7, w8, w9, w10, w12, w14
 
 
@@ -56,38 +56,42 @@ def test_the_comparison_of_agents_rewrites_only_its_part_of_the_report(tmp_path,
     report = tmp_path / "README.md"
     report.write_text(original)
     monkeypatch.setattr(compare, "REPORT", report)
-    monkeypatch.setattr(agents, "FULL", [agents.Size(3, 2)])
-    monkeypatch.setattr(agents, "ROWS", {name: agents.ROWS[name] for name in ("agentbook", "agentbook-handler")})
-    monkeypatch.setattr(agents, "_REPEAT_SHARE", 1e-9)
-    monkeypatch.setattr("sys.argv", ["compare", "agents", "--report", "--limit", str(DEADLINE)])
+    ours = {name: row for name, row in agents.ROWS.items() if name.startswith("agentbook")}
+    monkeypatch.setattr(agents, "FULL", [agents.Size(3, 2, rounds=2)])
+    monkeypatch.setattr(agents, "ROWS", ours)
+    monkeypatch.setattr("sys.argv", ["compare", "agents", "--report"])
     assert compare.main() == 0
     updated = report.read_text()
-    assert "| | 2 × 3 turns |" in updated
-    assert updated.count("(once) |") == 2
+    assert "| scripted model | 2 × 3 turns, n=2 |\n|---|---|\n| agentbook | **" in updated
+    assert "| OpenAI's client | 2 × 3 turns, n=2 |\n|---|---|\n| agentbook-openai | **" in updated
     assert updated.partition("<!-- agents")[0] == original.partition("<!-- agents")[0]
     assert updated.partition("<!-- end")[2] == original.partition("<!-- end")[2]
 
 
-def test_a_measurement_over_the_limit_is_stopped_and_the_next_still_runs() -> None:
-    results = agents.measure("agentbook", [agents.Size(900, 10), agents.Size(900, 20)], limit=0.05)
-    assert [result.stopped_at < 1 for result in results.values()] == [True, True]
+def test_a_row_that_fails_does_not_hide_the_others(monkeypatch) -> None:
+    monkeypatch.setitem(agents.ROWS, "missing", Row("libraries.missing"))
+    size = agents.Size(2, 1, rounds=3)
+    results, _ = agents.measure(["missing", "agentbook"], [size])
+    assert results["missing"] == {}
+    assert len(results["agentbook"][size]) == 3
 
 
-def test_the_report_names_each_row_that_agent_does_not_beat() -> None:
-    short = agents.Size(2, 1)
-    long = agents.Size(200, 100)
+def test_the_report_compares_each_row_with_the_agent_of_its_table() -> None:
+    short = agents.Size(2, 1, rounds=3)
+    long = agents.Size(20, 1, rounds=3)
     results = {
-        "agentbook": {short: agents.Result([0.2]), long: agents.Result([15], 0.1)},
-        "fast": {short: agents.Result([0.1]), long: agents.Result([15], 0.3)},
-        "equal": {short: agents.Result([0.21]), long: agents.Result([15], 0.0)},
-        "slow": {short: agents.Result([0.4, 0.5, 0.9])},
+        "agentbook": {short: [0.2], long: [1]},
+        "langchain": {short: [0.1], long: [2]},
+        "dbos": {short: [0.21], long: [2]},
+        "temporal": {short: [0.4, 0.5, 0.9]},
+        "agentbook-openai": {long: [6]},
+        "langchain-openai": {short: [0.1], long: [2]},
     }
-    lines = agents.report(results, [short, long], 15).splitlines()
-    assert "| fast | **100** (once) | stopped at 30.0% |" in lines
-    assert "| slow | **500** (400 to 900, n=3) | failed |" in lines
-    assert lines[-2:] == [
-        "- 2 turns: fast is 2.0 times as fast; equal is about as fast.",
-        "- 100 × 200 turns: fast gets further.",
+    lines = agents.report(results, [short, long], idle=0).splitlines()
+    assert "| temporal | **500** (400 to 900) · 0.40 | failed |" in lines
+    assert [line for line in lines if line.startswith("- ")] == [
+        "- 2 turns: langchain is 2.0 times as fast; dbos is about as fast.",
+        "- 20 turns: langchain-openai is 3.0 times as fast.",
     ]
 
 

@@ -17,8 +17,13 @@ kill_at: int | None = None
 turns = 0
 """The number of model requests in each run of an agent. The last one is answered with `ANSWER`."""
 
-PROMPT = "Read the book."
+OPENAI_MODEL = "gpt-6.1-terra"
 ANSWER = "Done."
+
+
+def prompt() -> str:
+    """Return the input of a run. It ends with the number of turns, for a model in another process."""
+    return f"Read the book. Turns: {turns}"
 
 
 def next_page(messages: int) -> int | None:

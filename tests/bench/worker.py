@@ -7,7 +7,6 @@ import importlib
 import json
 import os
 import sys
-import threading
 import time
 import traceback
 from functools import partial
@@ -39,16 +38,13 @@ async def agent(peer, run: str, turns: int) -> dict[str, object]:
     return {}
 
 
-async def agents(peer, run: str, turns: int, runs: int, limit: float, by_hand: bool) -> dict[str, object]:
-    """Run agents or hand-written loops at once. After `limit` seconds, report their progress and exit."""
+async def agents(peer, run: str, turns: int, runs: int, by_hand: bool, scripted: bool) -> dict[str, object]:
+    """Run agents or hand-written loops at once. Only a `scripted` model is called in this process."""
     work.starts.clear()
     work.turns = turns
+    model_calls = turns if scripted else 0
     tool_calls = turns if by_hand else turns - 1
-    calls = runs * (turns + tool_calls)
-
-    def stop() -> None:
-        print(json.dumps({"stopped_at": len(work.starts) / calls}), file=ANSWERS, flush=True)
-        os._exit(0)
+    calls = runs * (model_calls + tool_calls)
 
     async def one(run_id: str) -> None:
         if by_hand:
@@ -56,13 +52,7 @@ async def agents(peer, run: str, turns: int, runs: int, limit: float, by_hand: b
         else:
             assert await peer.answer(run_id) == work.ANSWER
 
-    # A thread, because a saturated event loop would fire its timer late.
-    timer = threading.Timer(limit, stop)
-    timer.start()
-    try:
-        await asyncio.gather(*(one(f"{run}-{index}") for index in range(runs)))
-    finally:
-        timer.cancel()
+    await asyncio.gather(*(one(f"{run}-{index}") for index in range(runs)))
     assert len(work.starts) == calls, f"expected {calls} calls, got {len(work.starts)}"
     return {}
 
@@ -108,7 +98,8 @@ def main(peer: str, home: str, address: str) -> None:
     with asyncio.Runner() as runner:
         it = importlib.import_module(peer).Peer(home, address)
         runner.run(it.connect())
-        for line in sys.stdin:
+        # The loop keeps running between jobs. Otherwise, overdue timers and heartbeats would fall into the next one.
+        for line in iter(lambda: runner.run(asyncio.to_thread(sys.stdin.readline)), ""):
             name, arguments = json.loads(line)
             wall, cpu = time.monotonic(), time.process_time()
             job = partial(JOBS[name], it) if name in JOBS else getattr(it, name)

@@ -47,7 +47,7 @@ class Peer:
         self.reader = create_agent(Scripted(), [read], checkpointer=AsyncSqliteSaver(self.database))
 
     async def answer(self, run_id):
-        state = await self.reader.ainvoke({"messages": [work.PROMPT]}, config(run_id), durability="sync")
+        state = await self.reader.ainvoke({"messages": [work.prompt()]}, config(run_id), durability="sync")
         return state["messages"][-1].content
 
     async def close(self):

@@ -24,5 +24,5 @@ def build(tool=read, capabilities=()):
 
 
 async def answer(agent):
-    result = await agent.run(work.PROMPT, usage_limits=UsageLimits(request_limit=None))
+    result = await agent.run(work.prompt(), usage_limits=UsageLimits(request_limit=None))
     return result.output
