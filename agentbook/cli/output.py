@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import functools
 import inspect
-import io
 import json
 import logging
-import re
-import sys
 import traceback
-import warnings
 from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, is_dataclass, replace
@@ -22,11 +18,9 @@ import typer
 from pydantic import BaseModel
 from rich.console import Console
 from rich.text import Text
-from typer.core import TyperCommand
 
-from agentbook.base import system
 from agentbook.base.errors import AgentbookError, UsageError
-from agentbook.base.notices import ESCAPES, AgentbookWarning, one_message, printable, redacted
+from agentbook.base.notices import ESCAPES, one_message, printable, redacted
 from agentbook.base.settings import Settings, url_from_environment
 from agentbook.book import Book, Run
 from agentbook.book import open as open_book
@@ -40,7 +34,6 @@ BAD_NEWS = 1
 NOT_DONE = 2
 """Exit code: the command could not run. The argument parser uses the same code."""
 
-_OPTION = re.compile(r"--?[A-Za-z][\w-]*(?==|$)")
 _JSON_ESCAPES = {code: f"\\u{code:04x}" for code in ESCAPES}
 
 Folder = Annotated[Path | None, typer.Option("--dir", help="Folder of the embedded server.", show_default=".agentbook")]
@@ -54,35 +47,6 @@ RunId = Annotated[str, typer.Argument(metavar="RUN", help="The run's id.", show_
 
 console = Console(highlight=False, soft_wrap=True)
 _errors = Console(stderr=True, highlight=False, soft_wrap=True)
-_with_place = warnings.formatwarning
-
-
-class TakesValues(TyperCommand):
-    """A command whose arguments may start with a dash, such as ``-5``. Mistyped options are still rejected."""
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        known: set[str] = set()
-        for parameter in self.get_params(ctx):
-            known.update(parameter.opts)
-        ctx.ignore_unknown_options = all(found[0] in known for found in map(_OPTION.match, args) if found)
-        return super().parse_args(ctx, args)
-
-
-def set_up_process() -> None:
-    system.collect_garbage_rarely()
-    warnings.formatwarning = _warning_line
-    for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, io.TextIOWrapper):  # Windows would write to a pipe in a code page without ✓.
-            stream.reconfigure(encoding="utf-8", errors=stream.errors)
-
-
-def _warning_line(
-    message: Warning | str, category: type[Warning], filename: str, lineno: int, line: str | None = None
-) -> str:
-    """Format a warning, omitting the source location of agentbook's own."""
-    if category is AgentbookWarning:
-        return f"warning: {message}\n"
-    return _with_place(message, category, filename, lineno, line)
 
 
 def error_text(error: Exception) -> str:

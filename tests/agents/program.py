@@ -12,7 +12,8 @@ from support.deadlines import DEADLINE
 from agentbook.crashlab import fork_server
 
 SLOW_TO_LOAD = (
-    "agentbook.cli",
+    "agentbook.cli.runs",
+    "agentbook.cli.worker",
     "agentbook.adapters.pydantic_ai.durable",
     "openai.resources",
     "pydantic_ai.models.openai",

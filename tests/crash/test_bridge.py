@@ -66,7 +66,7 @@ def side_by_side(request, agentbook_server, tmp_path_factory):
     folder = tmp_path_factory.mktemp("cells")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LEDGER", str(folder / "ledger"))
-        preload("agentbook.cli", "agentbook.gateway", "uvicorn")
+        preload("agentbook.cli.serve", "agentbook.gateway", "uvicorn")
         set_hook(gates)
         with beginning(request, agentbook_server, folder, ack_wait=3.0) as running:
             yield running

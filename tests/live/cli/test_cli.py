@@ -15,6 +15,7 @@ import typer
 from support.commands import run_agentbook
 from support.deadlines import DEADLINE, NEVER
 from support.processes import environment, wait_until
+from typer.testing import CliRunner
 
 import agentbook
 from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, handler, tool, workflow
@@ -420,6 +421,24 @@ def test_version_and_help(cli):
     assert set(typer.main.get_command(app).commands) <= set(re.findall(r"[\w-]+", listed))
     assert len(listed.splitlines()) <= 24
     assert max(map(len, listed.splitlines())) <= 80
+
+
+@pytest.mark.rule("lazy-commands")
+@pytest.mark.parametrize(("argument", "expected"), [("--help", "check-deploy"), ("resmue", "Did you mean 'resume'")])
+def test_the_help_and_a_typo_import_no_command(argument, expected):
+    code = "import atexit, sys; atexit.register(lambda: print(*sys.modules)); from agentbook.cli import main; main()"
+    done = subprocess.run([sys.executable, "-c", code, argument], capture_output=True, text=True)
+    assert expected in done.stdout + done.stderr
+    assert re.findall(r"agentbook\.(?:cli\.\w+|book)", done.stdout) == ["agentbook.cli.app"]
+
+
+@pytest.mark.parametrize(
+    ("typed", "expected"), [("che", "check-deploy"), ("journal ch", "check"), ("runs --j", "--json")]
+)
+def test_the_shell_completes_commands_and_options(typed, expected):
+    request = {"COMP_WORDS": f"agentbook {typed}", "COMP_CWORD": str(len(typed.split()))}
+    done = CliRunner().invoke(app, env={"_AGENTBOOK_COMPLETE": "complete_bash", **request})
+    assert done.output.split() == [expected]
 
 
 def test_reused_input_id_with_different_text_warns_in_one_line(book):
