@@ -98,7 +98,7 @@ def _request() -> dict[str, Any]:
     shell: Any = get_ipython()
     if not hasattr(shell, "get_parent"):  # a terminal
         return {}
-    return shell.get_parent()
+    return shell.get_parent() or {}  # ipykernel 6 has None before the first cell
 
 
 def _name_in_kernel() -> str:
