@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sys
 from collections.abc import Iterable
@@ -420,7 +421,7 @@ class Definitions:
             self._runtime.name_run(child.run)
             for what in variables_named(child.type).values():
                 if what.pin == child.pin:
-                    prepare(what, self._runtime.redactor)
+                    await asyncio.to_thread(prepare, what, self._runtime.redactor)  # it may import a provider's SDK
                     await self.work_on(what)
             if child.status == "running":
                 await control.resume(self._runtime.connection, child.run)
