@@ -13,6 +13,7 @@ TYPE_CHECKING = False  # every `import agentbook` loads this module, so avoid im
 if TYPE_CHECKING:
     import logging
     from collections.abc import Callable
+    from contextlib import AbstractContextManager
     from weakref import WeakMethod
 
 PREFIX = "agentbook: "
@@ -35,6 +36,9 @@ A descendant's class, such as ``mathjax_process``, would cancel them. So untrust
 
 local_redaction: ContextVar[Callable[[str], str] | None] = ContextVar("local_redaction", default=None)
 """Redacts the secrets that only the run or block around the current code knows."""
+
+loading_display: ContextVar[Callable[[str], AbstractContextManager[object]]] = ContextVar("loading_display")
+"""Shows the text of `loading` in the notebook cell that has called the current code."""
 
 
 class AgentbookWarning(UserWarning):
@@ -62,6 +66,14 @@ def one_message(text: str) -> str:
 
 def echo(text: object) -> None:
     print(one_message(redacted(str(text))))  # noqa: T201
+
+
+def loading(text: str) -> AbstractContextManager[object]:
+    """Tell a notebook's user what the cell is waiting for, until the block ends. Elsewhere, do nothing."""
+    from contextlib import nullcontext  # imported lazily to keep `import agentbook` fast
+
+    show = loading_display.get(nullcontext)
+    return show(redacted(text))
 
 
 def redacted(text: str) -> str:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Mapping, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Generator, Mapping, Sequence
+from contextlib import aclosing, contextmanager
 from typing import TYPE_CHECKING, Any, cast
 
+from agentbook.base import system
 from agentbook.base.errors import ConfigError, MissingExtra, UsageError
+from agentbook.base.notices import loading
 from agentbook.durable.runs.retries import RetryPolicy
 from agentbook.models.api_keys import keys
 from agentbook.models.files import File
@@ -19,6 +21,8 @@ if TYPE_CHECKING:
 
 DEFAULT_RETRY = RetryPolicy(max_attempts=6, delay=1.0, max_delay=60.0, jitter=0.5)
 """Retries transient failures for about 30 seconds, or longer if the provider sends Retry-After."""
+
+_imported_providers: set[str] = set()
 
 
 class ProviderModel:
@@ -146,17 +150,33 @@ class ProviderModel:
 
     def _connected(self) -> Client:
         if self._client is None:
-            try:
-                from agentbook.models.provider_client import Client
-            except ModuleNotFoundError as missing:
-                if (missing.name or "").partition(".")[0] != "pydantic_ai":
-                    raise
-                raise MissingExtra(f"model {self.name}", "models") from None
-            self._client = Client(self.name, self._model, self.settings)
+            with _importing(self.name.partition(":")[0]):
+                self._client = self._new_client()
         return self._client
+
+    def _new_client(self) -> Client:
+        try:
+            from agentbook.models.provider_client import Client
+        except ModuleNotFoundError as missing:
+            if (missing.name or "").partition(".")[0] != "pydantic_ai":
+                raise
+            raise MissingExtra(f"model {self.name}", "models") from None
+        return Client(self.name, self._model, self.settings)
 
     def __repr__(self) -> str:
         return f"ProviderModel({self.name!r})"
+
+
+@contextmanager
+def _importing(provider: str) -> Generator[None]:
+    """Announce the creation of a provider's first client, which imports its SDK."""
+    if provider in _imported_providers:
+        yield
+        return
+    # The SDK defines thousands of classes, which the garbage collector would scan again and again.
+    with loading(f"Loading the {provider} client (once per kernel)…"), system.collecting_garbage_rarely():
+        yield
+    _imported_providers.add(provider)
 
 
 def is_provided(model: object) -> bool:

@@ -11,7 +11,7 @@ from IPython.display import clear_output
 from agentbook.base.errors import StepMismatch
 from agentbook.book import book, run
 from agentbook.book.reading.live_display import live_views
-from agentbook.notebook import debug_magic
+from agentbook.notebook import debug_magic, loading_card
 from agentbook.notebook.cell_requests import is_new_in_vs_code, note_cell, trail
 from agentbook.notebook.completion import register_completer, unregister_completer
 from agentbook.notebook.live_widgets import widget_of
@@ -38,6 +38,7 @@ def load(shell: InteractiveShell) -> None:
     shell.events.register("post_run_cell", _after_cell)
     shell.events.register("post_run_cell", _define_book)
     live_views.update(widget=widget_of, waited=save_after_wait, find_card=find_card)
+    loading_card.enable_in_cell()  # the cell that loads the extension may also start a run
     capture(shell)
     debug_magic.extend(shell)
 
@@ -65,6 +66,7 @@ def _before_cell(info: ExecutionInfo) -> None:
         clear_output()
     note_cell(info.raw_cell or "")
     cards_of_cell.clear()
+    loading_card.enable_in_cell()
 
 
 def _define_book(_: object) -> None:
