@@ -16,8 +16,13 @@ from pathlib import Path
 from statistics import median, quantiles
 
 import nats
-from support.kernels import Heard, Kernel
+from providers.script import Answer
+from providers.server import ModelServer
+from support.kernels import WIDGET, Heard, Kernel
 from support.nats_servers import NatsServer
+
+from agentbook.base.settings import Settings
+from agentbook.jetstream.server import embedded
 
 SETUP = """
 %load_ext agentbook
@@ -124,6 +129,32 @@ def timeline_latencies(folder: Path, calls: int, records: int) -> dict[str, floa
     finally:
         kernel.stop()
         server.stop()
+
+
+def card_latencies(folder: Path) -> dict[str, float]:
+    """Return the milliseconds that a new notebook waits for its setup, and for the cards of two ``%%turn`` cells."""
+    provider = ModelServer(lambda *_: Answer("Hello."))
+    kernel = Kernel(folder, **provider.environment).start()
+
+    def until_cards(text: str) -> tuple[float, float]:
+        started = time.monotonic()
+        cell = kernel.execute(f"%%turn clerk --wait\n{text}", allow_stdin=True)
+        assert cell.answer == "Hello."
+        displays = [output for output in cell.outputs if output.kind == "display_data"]
+        live = next(output for output in displays if WIDGET in output.content["data"])
+        return (displays[0].at - started) * 1e3, (live.at - started) * 1e3
+
+    try:
+        extension = _milliseconds(_execute, kernel, "%load_ext agentbook")
+        definition = "from agentbook import Agent\nclerk = Agent('clerk', model='openai:gpt-6.1-terra')"
+        agent = _milliseconds(_execute, kernel, definition)
+        shown, live = until_cards("One")
+        _, second = until_cards("Two")
+        return {"extension": extension, "agent": agent, "shown": shown, "live": live, "second": second}
+    finally:
+        kernel.stop()
+        embedded.down(Settings(dir=folder / "store"), force=True)
+        provider.close()
 
 
 def _milliseconds(action: Callable[..., object], *arguments: object) -> float:

@@ -9,7 +9,25 @@ import pytest
 import bench.__main__ as command
 from bench import agents, compare
 from bench.processes import Row
-from bench.workloads import Figures, batch, calls, state, timeline, tries, w1, w3, w5_new, w7, w8, w9, w10, w12, w14
+from bench.workloads import (
+    Figures,
+    batch,
+    calls,
+    cli_help,
+    first_card,
+    state,
+    timeline,
+    tries,
+    w1,
+    w3,
+    w5_new,
+    w7,
+    w8,
+    w9,
+    w10,
+    w12,
+    w14,
+)
 
 
 def test_a_conversation_stores_each_result_once(tmp_path) -> None:
@@ -33,6 +51,8 @@ def test_a_resumed_run_repeats_nothing(tmp_path) -> None:
         (calls, {"runs": 300, "rounds": 1}),
         (batch, {"small": 10, "large": 20, "rounds": 1}),
         (w14, {"rounds": 1}),
+        (first_card, {"rounds": 1}),
+        (cli_help, {"rounds": 1}),
         (tries, {"turns": [2], "rounds": 1}),
         (state, {"rows": 100, "rounds": 0}),
     ],

@@ -13,7 +13,7 @@ from itertools import product
 from pathlib import Path
 from statistics import mean, median
 
-from bench.front_end import cell_latencies, lags, timeline_latencies
+from bench.front_end import card_latencies, cell_latencies, lags, timeline_latencies
 from bench.processes import Bench, Peer
 from bench.state import state_figures
 from bench.tries import try_seconds
@@ -291,6 +291,30 @@ def w14(folder: Path, rounds: int) -> dict[str, Figures]:
     return found
 
 
+def first_card(folder: Path, rounds: int) -> dict[str, Figures]:
+    """The wait for a new kernel's first card over that for its second, and the time of the cells before them."""
+    kernels = [card_latencies(folder / str(turn)) for turn in range(rounds)]
+    took = {name: [kernel[name] for kernel in kernels] for name in kernels[0]}
+    second = median(took["second"])
+    found = {f"first_card_{name}": Figures("ms to the cell's end", took[name]) for name in ("extension", "agent")}
+    for name in ("shown", "live"):
+        found[f"first_card_{name}"] = Figures("ms to the card", took[name], median(took[name]) / second, "the second")
+    return found
+
+
+def cli_help(folder: Path, rounds: int) -> dict[str, Figures]:
+    """The time of ``agentbook --help`` over that of a process that only imports Typer. A first round warms up."""
+    programs = {"help": ["-m", "agentbook", "--help"], "typer": ["-c", "import typer"]}
+    took: dict[str, list[float]] = {name: [] for name in programs}
+    for turn, name in product(range(rounds + 1), programs):
+        started = time.monotonic()
+        subprocess.run([sys.executable, *programs[name]], capture_output=True, check=True)
+        if turn:
+            took[name].append((time.monotonic() - started) * 1e3)
+    ratio = median(took["help"]) / median(took["typer"])
+    return {"cli_help": Figures("ms to the exit", took["help"], ratio, "import typer")}
+
+
 def fork(folder: Path, calls: int, rounds: int) -> dict[str, Figures]:
     """A fork of an agent's run at a late call: the time until its first new model request."""
     with Bench(folder / "store", "process") as bench:
@@ -380,6 +404,8 @@ WORKLOADS = {
         w12,
         w13,
         w14,
+        first_card,
+        cli_help,
         fork,
         tries,
         state,
@@ -404,6 +430,8 @@ QUICK: dict[str, dict] = {
     "w11": {"rounds": 3},
     "w12": {"turns": 150, "rounds": 1},
     "w14": {"rounds": 1},
+    "first_card": {"rounds": 1},
+    "cli_help": {"rounds": 5},
     "calls": {"runs": 1000, "rounds": 1},
     "fork": {"calls": 200, "rounds": 1},
     "tries": {"turns": (3, 46), "rounds": 3},
@@ -427,6 +455,8 @@ FULL: dict[str, dict] = {
     "w12": {"turns": 500, "rounds": 3},
     "w13": {"runs": 2000, "rounds": 3},
     "w14": {"rounds": 5},
+    "first_card": {"rounds": 5},
+    "cli_help": {"rounds": 21},
     "calls": {"runs": 5000, "rounds": 3},
     "batch": {"small": 200, "large": 2000, "rounds": 3},
     "fork": {"calls": 200, "rounds": 5},
