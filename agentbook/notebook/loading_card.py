@@ -17,6 +17,8 @@ from agentbook.book.runtime.loop_thread import process_kind
 from agentbook.book.waiting.front_end import KernelCell
 from agentbook.views.html import figure
 
+_EMPTY = '<span class="agentbook-loaded"></span>'  # by its class, `pytest --agentbook` knows not to compare it
+
 
 def enable_in_cell() -> None:
     """Show the `loading` blocks of the running cell, including those of the tasks that it starts."""
@@ -56,7 +58,7 @@ class _LoadingCard:
             is_update = self._display_id is not None
             self._display_id = self._display_id or uuid.uuid4().hex
             # A console could not remove a plain text.
-            bundle = {"text/html": html or "<span></span>", "text/plain": ""}
+            bundle = {"text/html": html or _EMPTY, "text/plain": ""}
             display(bundle, raw=True, display_id=self._display_id, update=is_update)
 
 

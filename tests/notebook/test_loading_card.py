@@ -9,6 +9,7 @@ from support.ipykernels import path_of, versions
 from support.kernels import Kernel
 
 from agentbook.base.settings import Settings
+from agentbook.crashlab.notebook_outputs import comparable
 from agentbook.jetstream.server import embedded
 
 OPENAI = "Loading the openai client (once per kernel)…"
@@ -65,6 +66,9 @@ def test_a_cell_shows_a_card_before_it_imports_a_client(new_kernel):
     new_kernel.open_gate("import")
     assert first.wait().answer == "Hello."
     assert loading_texts(first) == ["Opening the book…", "", OPENAI, ""]
+    updates = [output.content["data"] for output in first.outputs if output.kind == "update_display_data"]
+    saved = [{"output_type": "display_data", "data": data} for data in updates]
+    assert comparable("", saved) == [], "nbval gets no loading card, and must not miss the saved one"
 
     second = new_kernel.execute("book.start(Agent('other', model='openai:gpt-6.1-terra'), 'Hi')", allow_stdin=True)
     assert second.cards
