@@ -9,6 +9,7 @@ fail for a serializable value, because that would make the conversation permanen
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 import sys
 from collections import deque
@@ -18,7 +19,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from pydantic import JsonValue
-from pydantic_core import to_json, to_jsonable_python
+from pydantic_core import from_json, to_json, to_jsonable_python
 
 from agentbook.base import codec, media_types
 from agentbook.base.codec import arrow_and_images
@@ -109,9 +110,19 @@ class Sent(HasParts):
                 tool.update(schema=schema, declared=tool["schema"])
         return [
             RequestPart.of({**options, "settings": without_credentials(settings)}),
-            RequestPart.of(tools),
+            _tools_part(tools),
             *[as_sent(message)[1] for message in request.messages],
         ]
+
+
+def _tools_part(tools: list[dict[str, Any]]) -> RequestPart:
+    """Return the part for a request's tools. Each turn repeats them, and their digest is most of a request's cost."""
+    return _part_of_json(to_json(codec.encode(tools, "request")))
+
+
+@functools.lru_cache(maxsize=32)
+def _part_of_json(data: bytes) -> RequestPart:
+    return RequestPart.of(codec.Encoded(from_json(data)))
 
 
 def _message(message: Message) -> Message:
