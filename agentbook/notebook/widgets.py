@@ -456,7 +456,7 @@ class CardWidget(LiveWidget):
         if chat.frame.tab == "timeline" or chat.frame.eventful:
             text += f"\n\n{timeline}"
         drawing = self._graph.get(_state_of(timeline), _NOT_DRAWN)
-        tabs = {"timeline": timeline.to_html(head=False), "graph": drawing}
+        tabs = {"timeline": timeline.table_html(), "graph": drawing}
         return {"text/html": render(tabs), "text/plain": text}
 
     def _frame(self) -> Frame:

@@ -136,7 +136,8 @@ def render_html(chat: Chat, tabs: Mapping[str, str] | None = None, *, has_cell: 
             continue
         state = " open" if name == frame.tab else ""
         shown += f'<details class="ab-saved-tab"{state}><summary>{name.title()}</summary>{content}</details>'
-    return figure(f"Run: {frame.title}", shown, "chat", "graph", classes=["agentbook-chat", "ab-card"], role="group")
+    sheets = ["chat", "graph", "timeline"] if "timeline" in sections else ["chat", "graph"]
+    return figure(f"Run: {frame.title}", shown, *sheets, classes=["agentbook-chat", "ab-card"], role="group")
 
 
 def _html_top(frame: Frame) -> str:

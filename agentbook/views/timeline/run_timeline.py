@@ -42,11 +42,14 @@ class Timeline(RunTree):
         table = timeline_text.render(shortened(self), commands=commands)
         return f"{status}\n{self.totals}\n\n{table}".rstrip()
 
-    def to_html(self, *, head: bool = True) -> str:
-        """Return the table as a self-contained HTML fragment, below the status line if `head` is true."""
-        top = self.head.to_html() if head else ""
+    def to_html(self) -> str:
+        """Return the status line and the table as a self-contained HTML fragment."""
+        return html.figure(f"Run {self.head.run}", self.head.to_html() + self.table_html(), "timeline")
+
+    def table_html(self) -> str:
+        """Return the table and its totals, for a figure that has the sheet ``timeline``."""
         bottom = f'<div class="ab-bar ab-quiet">{escape(self.totals)}</div>'
-        return html.figure(f"Run {self.head.run}", top + timeline_html.render(shortened(self)) + bottom, "timeline")
+        return timeline_html.render(shortened(self)) + bottom
 
     @property
     def totals(self) -> str:
