@@ -100,4 +100,4 @@ class BatchCard {
   }
 }
 
-export default { initialize: ({ model }) => keep(model), render: rendering(BatchCard) };
+export default { initialize: ({ model, missed }) => keep(model, missed), render: rendering(BatchCard) };

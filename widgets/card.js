@@ -331,4 +331,4 @@ function tabPane(label) {
   return make("div", { class: "ab-tab", role: "tabpanel", "aria-label": label });
 }
 
-export default { initialize: ({ model }) => keep(model), render: rendering(Card) };
+export default { initialize: ({ model, missed }) => keep(model, missed), render: rendering(Card) };

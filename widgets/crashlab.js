@@ -187,9 +187,9 @@ class Laboratory extends Card {
   }
 }
 
-/** @param {{ model: ab.Model }} widget */
-function keepCardAndBar({ model }) {
-  const buffers = [keep(model), keepPart(model, BAR)];
+/** @param {{ model: ab.Model, missed?: ab.Message[] }} widget */
+function keepCardAndBar({ model, missed }) {
+  const buffers = [keep(model, missed), keepPart(model, BAR, missed)];
   return () => buffers.forEach((forget) => forget());
 }
 

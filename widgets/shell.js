@@ -15,10 +15,10 @@ const KEY_EVENTS = ["keydown", "keyup", "keypress"];
 const kept = new Map(); // model key and part -> the updates since its newest snapshot
 
 // Buffer a model's updates from its creation, which precedes all its views. Tell the kernel that this script has loaded,
-// and again whenever a waiting cell asks whether a click would arrive.
-/** @param {ab.Model} model */
-export function keep(model) {
-  const forget = keepPart(model);
+// and again whenever a waiting cell asks whether a click would arrive. `missed` came while loader.js was loading it.
+/** @param {ab.Model} model @param {ab.Message[]} [missed] */
+export function keep(model, missed) {
+  const forget = keepPart(model, undefined, missed);
   const greet = () => model.send({ type: "here" });
   const reply = ({ type }) => type === "ping" && greet();
   model.on("msg:custom", reply);
@@ -47,8 +47,8 @@ async function showIfAbandoned(model) {
 }
 
 // Buffer the updates of one part of a model, or else those of the model itself.
-/** @param {ab.Model} model @param {string} [part] */
-export function keepPart(model, part) {
+/** @param {ab.Model} model @param {string} [part] @param {ab.Message[]} [missed] */
+export function keepPart(model, part, missed = []) {
   const key = `${model.get("key")} ${part}`;
   const messages = [];
   const hear = (message) => {
@@ -63,6 +63,7 @@ export function keepPart(model, part) {
   };
   kept.set(key, messages);
   model.on("msg:custom", hear);
+  missed.forEach(hear);
   return forget;
 }
 

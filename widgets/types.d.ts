@@ -9,6 +9,8 @@ declare namespace ab {
   // The front end. Most front ends have only a part of the optional members.
 
   interface State {
+    _anywidget_id: string;
+    assets: string;
     key: string;
     saves: number;
     exported: string;
@@ -37,6 +39,7 @@ declare namespace ab {
   }
 
   interface InnerModel {
+    get(name: "packed"): string;
     views: Record<string, unknown>;
     _handle_comm_msg?(message: object): Promise<void>;
     comm?: { on_msg(listener: (message: { content: { data: { method: string; content: Message } } }) => void): void };

@@ -1,5 +1,5 @@
 # pyright: basic
-"""The widgets that display runs below a cell. Only this module uses anywidget and traitlets, which are untyped.
+"""The widgets that display runs below a cell. They use anywidget and traitlets, which are untyped.
 
 Each display is two outputs: the live widget, and a static HTML copy for saved notebooks. They cannot share one output,
 because JupyterLab prefers the widget even without a kernel, and then shows "Loading widget…" forever. A wait ends with
@@ -24,6 +24,7 @@ from typing import Any, Self
 from weakref import WeakKeyDictionary
 
 import anywidget
+import ipywidgets
 import traitlets
 from IPython.display import display
 
@@ -57,6 +58,7 @@ from agentbook.book.waiting.prompts import CardPlace
 from agentbook.durable.journal.records import timestamp
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.notebook.widget_assets import WidgetAssets, shared_assets
 from agentbook.views import messages, words
 from agentbook.views.card import Found, Frame, TabName, for_execution
 from agentbook.views.chat import display as chat_display
@@ -135,6 +137,7 @@ class LiveWidget(anywidget.AnyWidget):
     key = traitlets.Unicode().tag(sync=True)
     saves = traitlets.Int().tag(sync=True)
     exported = traitlets.Unicode().tag(sync=True)  # the static copy in marimo, whose exports hold a widget's state
+    assets = traitlets.Instance(WidgetAssets, allow_none=True).tag(sync=True, **ipywidgets.widget_serialization)
     # Declared here: anywidget drops a `_css` that is only passed to it.
     _esm = traitlets.Unicode().tag(sync=True)
     _css = traitlets.Unicode().tag(sync=True)
@@ -148,7 +151,11 @@ class LiveWidget(anywidget.AnyWidget):
         key = uuid.uuid4().hex  # also the model's id, by which `reconnect` in shell.js finds the model
         shown_id = handle.core.id if isinstance(handle, Book) else handle.id
         source = module(f"{name}.js")
-        super().__init__(_esm=source, _css=css, _dom_classes=NO_TYPESETTING, run=shown_id, key=key, model_id=key)
+        if in_marimo_page():  # marimo closes a model with its cell, and puts `_css` into each view's shadow root
+            sources = {"_esm": source, "_css": css}
+        else:
+            sources = {"_esm": module("loader.js"), "assets": shared_assets(source, css)}
+        super().__init__(**sources, _dom_classes=NO_TYPESETTING, run=shown_id, key=key, model_id=key)
         self._handle = handle
         if isinstance(handle, Book):
             self._service = handle.core.service
@@ -292,9 +299,22 @@ class LiveWidget(anywidget.AnyWidget):
     def receive(self, message: dict[str, object]) -> None:
         """Handle a front-end message, unless its copy has already arrived on the other channel."""
         _script.note(has_loaded=True)
+        if message.get("type") == "no_assets":
+            if self._service is None or self._service.closing:
+                self._inline_assets()
+            else:
+                self._service.loop.call_soon_threadsafe(self._inline_assets)
+            return
         token = message.pop("copy", None)
         if token is None or self._copies.setdefault(token, message) is message:
             self._on_message(self, message, None)
+
+    def _inline_assets(self) -> None:
+        """Replace the loader with the sources, for a front end that lacks their model. anywidget renders again."""
+        if self.assets is not None:
+            self.assets.is_lost = True
+            self._css = self.assets.style
+            self._esm = self.assets.script
 
     def _on_message(self, _: object, message: dict[str, object], __: object) -> None:
         # The kernel may call this on any thread.

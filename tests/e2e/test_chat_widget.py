@@ -21,13 +21,13 @@ HOSTILE = "<img src=x onerror=\"window.hacked='image'\"><script>window.hacked='s
 SLOW_MODULES = """() => {
   addEventListener("unhandledrejection", (event) => /anywidget/.test(event.reason) && event.preventDefault());
   const create = URL.createObjectURL;
-  let left = 2;
+  let left = 4;
   URL.createObjectURL = (blob) => {
     if (!(left -= 1)) URL.createObjectURL = create;
     return create(new Blob(["await new Promise((done) => setTimeout(done, 2500));", blob], { type: blob.type }));
   };
 }"""
-"""Delays the next two modules that the page loads beyond anywidget's limit of two seconds."""
+"""Delays the loaders and the scripts of the next two widgets beyond anywidget's limit of two seconds."""
 
 AGENTS = f'''
 import asyncio, os, time

@@ -123,17 +123,23 @@ HOSTS = {
 
 _PAGE = '<!doctype html><style id="host"></style><div id="shadow"></div><main id="views"></main>'
 _SHOW_SAVED = """(html) => views.insertAdjacentHTML("beforeend", `<div class="output">${html}</div>`)"""
-_SHOW_LIVE = """async ([comm, state]) => {
+_SHOW_LIVE = """async ([comm, states]) => {
+  const state = states[comm];
   const listeners = ((window.listeners ??= {})[comm] = []);
   const model = {
     get: (name) => state[name],
     on: (event, listener) => event === "msg:custom" && listeners.push(listener),
+    off: (_, listener) => listeners.splice(listeners.indexOf(listener), 1),
+    widget_manager: { get_model: async (id) => ({ comm: {}, get: (name) => states[id][name] }) },
     send: (message) => (window.outbox ??= []).push([comm, message]),
   };
   const el = Object.assign(document.createElement("div"), { id: comm, className: "cell-output-ipywidget-background" });
-  views.append(Object.assign(document.createElement("style"), { textContent: state._css }), el);
-  const widget = await import(URL.createObjectURL(new Blob([state._esm], { type: "text/javascript" })));
-  widget.default.render({ model, el });
+  views.append(el);
+  const loader = await import(URL.createObjectURL(new Blob([state._esm], { type: "text/javascript" })));
+  const widget = loader.default();
+  widget.initialize({ model });
+  await widget.render({ model, el });
+  el.before(document.getElementById(state._anywidget_id)); // the style moves into a shadow root with the views
 }"""
 _EXCHANGE = """([comm, messages]) => {
   messages.forEach((message) => listeners[comm].forEach((listener) => listener(message)));
@@ -210,7 +216,8 @@ def show_live(page, kernel, comm, text):
             kernel.send(target, request)
         return text in page.locator(f"[id='{comm}']").inner_text()
 
-    page.evaluate(_SHOW_LIVE, [comm, heard("comm_open")[0]["state"]])
+    opened = [each.content for each in list(kernel.heard) if each.kind == "comm_open"]
+    page.evaluate(_SHOW_LIVE, [comm, {each["comm_id"]: each["data"]["state"] for each in opened}])
     kernel.until(is_complete)
 
 

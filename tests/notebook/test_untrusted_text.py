@@ -200,6 +200,7 @@ EXEMPT = {
     "Image": "a raster image",
     "LaboratoryWidget": "adds a form with the notebook's agents to `ExperimentWidget`",
     "Quiz": "the tutorial's questions",
+    "WidgetAssets": "our script and style, without a view",
     "_finish_card": "shows a `Chat`",
     "_format": "turns what a call displays into a value",
     "_is_view": "recognizes a card among a cell's outputs",

@@ -21,19 +21,6 @@ def ask(kernel, comm, **question):
     return answer
 
 
-def test_a_widget_brings_its_code_and_its_whole_style(kernel):
-    cell = start(kernel, "style")
-    kernel.open_gate("style")
-    (state,) = [
-        each.content["data"]["state"]
-        for each in kernel.heard
-        if each.kind == "comm_open" and each.content["comm_id"] == cell.chat
-    ]
-    assert "export default" in state["_esm"]
-    for part in ("ab-fenced", "ab-slider"):
-        assert part in state["_css"]
-
-
 def completed(told):
     return any('data-position="3.0"' in each["html"] for each in told)
 

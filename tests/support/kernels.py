@@ -23,7 +23,7 @@ from support.deadlines import DEADLINE
 
 TESTS = Path(__file__).parents[1]
 WIDGET = "application/vnd.jupyter.widget-view+json"
-_CARDS = "Card|Laboratory"
+_CARDS = "Card|Experiment"
 OUTPUTS = ("stream", "display_data", "update_display_data", "execute_result", "error", "clear_output")
 
 
@@ -318,12 +318,12 @@ class Cell:
     @property
     def widget(self) -> str:
         """The comm of the timeline that it shows; in a card, with its part."""
-        return f"{self.chat}/timeline" if self.cards else self._comm("LoadedRunView")
+        return f"{self.chat}/timeline" if self.cards else self._comm("LoadedRun")
 
     @property
     def batch(self) -> str:
         """The comm of the batch's card that it shows."""
-        return self._comm("BatchCard")
+        return self._comm("Batch")
 
     @property
     def dashboard(self) -> str:
@@ -350,13 +350,13 @@ class Cell:
         """The comms of the cards that it shows."""
         return self._comms(_CARDS)
 
-    def _comm(self, module: str) -> str:
-        (comm,) = self._comms(module)
+    def _comm(self, kind: str) -> str:
+        (comm,) = self._comms(kind)
         return comm
 
-    def _comms(self, module: str) -> list[str]:
-        """The comms of its widgets whose script defines this class."""
+    def _comms(self, kind: str) -> list[str]:
+        """The comms of its widgets of this kind, such as ``Card`` for `CardWidget`."""
         opened = [each.content for each in list(self.kernel.heard) if each.kind == "comm_open"]
-        scripts = {each["comm_id"]: each["data"]["state"].get("_esm", "") for each in opened}
+        classes = {each["comm_id"]: each["data"]["state"].get("_anywidget_id", "") for each in opened}
         shown = [each["data"][WIDGET]["model_id"] for each in self.displays if WIDGET in each["data"]]
-        return [comm for comm in shown if re.search(rf"export default .*rendering\((?:{module})\)", scripts[comm])]
+        return [comm for comm in shown if re.search(rf"\.({kind})Widget$", classes[comm])]

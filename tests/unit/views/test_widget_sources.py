@@ -24,7 +24,7 @@ def test_a_widget_is_one_module_that_imports_nothing(name: str) -> None:
     assert re.findall(r"^export \w+", text, re.MULTILINE) == ["export default"]
 
 
-@pytest.mark.parametrize("name", ENTRIES)
+@pytest.mark.parametrize("name", sorted(set(ENTRIES) - {"loader.js"}))
 def test_imported_modules_are_inlined_once(name: str) -> None:
     assert module(name).count("function make(") == 1
 
