@@ -311,7 +311,7 @@ class LiveWidget(anywidget.AnyWidget):
 
     def _inline_assets(self) -> None:
         """Replace the loader with the sources, for a front end that lacks their model. anywidget renders again."""
-        if self.assets is not None:
+        if isinstance(self.assets, WidgetAssets):
             self.assets.is_lost = True
             self._css = self.assets.style
             self._esm = self.assets.script
