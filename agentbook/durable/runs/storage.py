@@ -433,7 +433,7 @@ async def output_of(connection: Connection, run: RunSnapshot, read: Read = codec
     if step.accepted_seq is None:
         return read(step.output)
     shared = _commits.get((connection, step.accepted_seq))
-    if shared is not None:
+    if shared is not None and shared.output is not None:  # a commit that comes from a fold has lost its output
         return read(copied(shared.output))
     stored = await connection.at(JOURNAL, step.accepted_seq)
     record = None
