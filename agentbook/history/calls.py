@@ -323,7 +323,7 @@ class Call:
         """``open`` (no outcome yet), ``completed``, ``failed``, ``unknown`` (may have happened) or ``unanswered``.
 
         A step is ``skipped`` if it got the result of an equal unsafe step, or if a cancellation prevented it. `source`
-        is then ``equal`` or ``prevented``. A model request is ``stopped`` if the user stopped the answer during it.
+        is then ``equal`` or ``prevented``. A model request is ``stopped`` if a stop or a cancellation ended it.
         """
         without_outcome = "completed" if self.elapsed else "open"
         return _STATUS.get(self.events[-1].kind, without_outcome)

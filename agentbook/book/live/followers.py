@@ -534,7 +534,7 @@ class LiveChat(LiveView):
 
     def rebuild(self, timeline: Timeline) -> list[ViewMessage]:
         changed = self._update(self._prepared)
-        self._no_holder = timeline.facts.no_holder
+        self._no_holder = timeline.facts.no_holder or timeline.head.status == "cancelled"
         if self.chat.frame.tone == "busy" and time.monotonic() > self._alive + _ALIVE_SECONDS:
             self._alive = time.monotonic()
             changed.append({"type": "alive"})

@@ -71,6 +71,26 @@ def test_a_request_that_streams_nothing_has_a_row_in_a_chat_that_opens_late(book
     sees(late)
 
 
+@pytest.mark.parametrize("is_recorded", [True, False], ids=["recorded", "still running"])
+def test_a_cancelled_request_is_no_longer_in_flight_and_counts_as_interrupted(book, gate, is_recorded):
+    async def model(request):
+        try:
+            await asyncio.to_thread(gate.wait, DEADLINE)
+        finally:
+            if not is_recorded:
+                gate.wait(DEADLINE)  # blocks the holder's loop
+
+    run = book.start(Agent("analyst", model=model), "Which month?")
+    chat = chat_of(book, run.id)
+    sees(chat, {"position": "1.0", "name": "model"})
+    run.cancel()
+    sees(chat)
+    gate.set()
+    wait_until(lambda: not book.core.worker.holding)
+    assert [call.status for call in run.calls() if call.kind == "model"] == ["stopped"]
+    assert run.costs().total.interrupted == 1
+
+
 def test_a_quick_call_sends_no_preview(book, monkeypatch):
     monkeypatch.setattr("agentbook.history.previews.MOMENT_SECONDS", DEADLINE)
     monkeypatch.setattr("agentbook.agents.worker.turn_previews.MOMENT_SECONDS", DEADLINE)

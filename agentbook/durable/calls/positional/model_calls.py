@@ -151,7 +151,7 @@ class ModelCalls:
             raise
 
     def note_cancelled(self, model: str, parts: Sequence[RequestPart], ms: float, **place: object) -> None:
-        """Keep a request that was in flight when the run was released, because a stop may be the reason.
+        """Keep a request that was in flight when the run was released or cancelled, for `record_cancelled`.
 
         Args:
             place: the record's `position`, or its `name` and `role`.
@@ -177,7 +177,7 @@ class ModelCalls:
         self._unanswered = None
 
     async def record_cancelled(self) -> None:
-        """Record the requests that a stop has cancelled, which the provider may bill."""
+        """Record the requests that a stop or a cancellation has interrupted, which the provider may bill."""
         while self._cancelled and self._writer.fold.closed_by is None:
             record, parts = self._cancelled.pop(0)
             record = record.model_copy(update=self._writer.fold.request_fields(parts))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from typing import Literal, Protocol
 
@@ -449,6 +449,9 @@ class TurnJournal:
     async def close_interrupted_calls(self) -> None:
         """Record the outcomes of cancelled calls: a ``Cancelled`` error for a safe call, unknown for an unsafe one."""
         await self.runner.close_interrupted_calls()
+        if self.cancelled:
+            with suppress(Fenced):  # by the next try or a purge. No replay needs these records
+                await self.requests.record_cancelled()
 
     async def record_known(self, *, by_stop: bool = False) -> None:
         """Before the run is released, record what only this holder knows: results, and calls that never started.
