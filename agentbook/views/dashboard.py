@@ -28,9 +28,9 @@ from itertools import chain, compress
 from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
 
-from agentbook.base.ids import try_number
+from agentbook.base.ids import is_generated_id, try_number
 from agentbook.durable.journal.records import TERMINAL
-from agentbook.durable.runs.snapshots import REPLACED, RunSnapshot
+from agentbook.durable.runs.snapshots import CODE_LABEL, REPLACED, RunSnapshot
 from agentbook.durable.runs.status_words import word_of
 from agentbook.views import tables, words
 from agentbook.views.chat.types import Ask
@@ -63,6 +63,8 @@ MAX_LINES = 1000
 _COLUMNS = ("RUN", "AGENT", "STATUS", "STARTED", "TURNS", "TOKENS", "DETAILS")
 _SORTED_BY = ("name", "agent", "word", "created", "turns", "tokens")
 _LONGEST = 160
+_SHORTEST_ID = 6
+"""A shorter word, such as a ticket's number, would occur in many generated ids by chance."""
 _SURFACED = 3
 """How many of a batch's runs that need the user get a row of their own. The next ones follow as these are settled."""
 
@@ -83,6 +85,7 @@ class RunLine:
         fork: which run this one is a fork of, in words; empty if it is no fork.
         which_try: such as ``try 2``; empty unless the run is known to be one of several tries.
         size: the number of runs, if the row stands for a batch.
+        labels: the run's labels as ``name=value``, for a search.
     """
 
     run: str
@@ -101,6 +104,7 @@ class RunLine:
     fork: str = ""
     which_try: str = ""
     size: int = 0
+    labels: str = ""
 
     @property
     def person(self) -> bool:
@@ -140,7 +144,8 @@ class RunLine:
         return words.TONES.get(self.word) or words.TONES.get(self.status, "quiet")
 
     def to_json(self) -> Message:
-        fields = {name: value for name, value in to_jsonable_python(self).items() if value is not None}
+        shown = to_jsonable_python(self, exclude={"labels"})
+        fields = {name: value for name, value in shown.items() if value is not None}
         return {"name": self.name, "status_label": self.status_label, "tone": self.tone, **fields}
 
 
@@ -156,7 +161,7 @@ class RunQuery:
     """A dashboard's filter and sort order.
 
     Attributes:
-        text: words that must all occur in a run's name, agent, status, question or cause.
+        text: words that must all occur in a run's name, agent, labels, status, question or cause.
         by: the attribute of `RunLine` to sort by; empty for newest first.
         pending: whether to show only the runs that wait for the user.
         batch: the batch whose runs to list. Without one, each batch is one row.
@@ -181,9 +186,13 @@ class RunQuery:
         if not self.text or isinstance(line, UnreadRuns):
             return True
         asks = (ask.title for ask in line.asks)
-        texts = line.run, line.name, line.batch, line.fork, line.agent, line.word, line.asked, line.detail, *asks
+        texts = line.name, line.batch, line.fork, line.agent, line.labels, line.word, line.asked, line.detail, *asks
         haystack = " ".join(texts).casefold()
-        return all(word in haystack for word in self.text.casefold().split())
+        return all(word in haystack or _is_in_id(word, line.run) for word in self.text.casefold().split())
+
+
+def _is_in_id(word: str, run: str) -> bool:
+    return word in run.casefold() and (len(word) >= _SHORTEST_ID or not is_generated_id(run))
 
 
 @dataclass(frozen=True, slots=True)
@@ -319,6 +328,7 @@ def line_of(run: RunSnapshot, tokens: int | None = None) -> RunLine:
         batch=run.batch,
         fork=fork_note(run.fork and run.fork.of),
         which_try=f"try {number}" if number > 1 or run.replaced else "",
+        labels=" ".join(f"{name}={value}" for name, value in run.labels.items() if name != CODE_LABEL),
     )
 
 

@@ -42,6 +42,16 @@ def test_pending_and_unfinished_runs_take_priority_over_newer_ones():
     assert shown.alarm == "1 needs you"
 
 
+@pytest.mark.parametrize(
+    ("text", "is_found"),
+    [("ticket 4", True), ("ticket 3", False), ("b23f-7391", True), ("ACME", True), ("customer=globex", False)],
+)
+def test_a_search_finds_labels_and_no_single_digit_of_a_generated_id(text, is_found):
+    run = snapshot(StepSnapshot(), input="ticket 4", labels={"customer": "acme"})
+    generated = run.model_copy(update={"run": "01a2cadb-b23f-7391-a6cc-d3434d6b46ce"})
+    assert RunQuery(text).finds(line_of(generated)) == is_found
+
+
 def test_filter_and_order_are_of_all_runs_not_of_those_that_were_shown():
     runs = [line(at, asked=f"Refund order {at}.", tokens=100 - at) for at in range(100)]
     assert order(dashboard(runs, 2, RunQuery("refund r3 3."))) == ["r33", "r3"]
