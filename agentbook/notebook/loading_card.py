@@ -13,7 +13,7 @@ from html import escape
 from IPython.display import display
 
 from agentbook.base.notices import loading_display
-from agentbook.book.runtime.loop_thread import process_kind
+from agentbook.book.runtime.loop_thread import interrupted, process_kind
 from agentbook.book.waiting.front_end import KernelCell
 from agentbook.views.html import figure
 
@@ -48,6 +48,8 @@ class _LoadingCard:
         try:
             self._draw()
             yield
+        except KeyboardInterrupt:
+            raise interrupted("Interrupted while loading. Run the cell again.") from None
         finally:
             self._texts.remove(text)
             self._draw()

@@ -75,6 +75,18 @@ def test_a_cell_shows_a_card_before_it_imports_a_client(new_kernel):
     assert loading_texts(second) == []
 
 
+def test_an_interrupt_while_loading_shows_one_line(new_kernel):
+    assert not new_kernel.execute(HELD_IMPORT).errors
+    cell = new_kernel.begin("%%turn clerk\nHi", allow_stdin=True)
+    new_kernel.until(lambda: OPENAI in loading_texts(cell))
+    new_kernel.interrupt()
+    tracebacks = [output.content["traceback"] for output in cell.wait().outputs if output.kind == "error"]
+    assert tracebacks == [["Interrupted while loading. Run the cell again."]]
+
+    new_kernel.open_gate("import")
+    assert new_kernel.execute("%%turn clerk --wait\nHi").answer == "Hello."
+
+
 @pytest.mark.parametrize(
     "start",
     [
