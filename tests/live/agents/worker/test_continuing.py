@@ -63,6 +63,8 @@ def announced(book, run):
         history = book.core.connection.read(HISTORY, book.core.connection.names.history(run.id))
         return [decode(stored.data) async for stored in history]
 
+    if run.status == "completed":  # the last events follow the result
+        wait_until(lambda: "run.completed" in [event.type for event in book.core.service.call(read)])
     return [event.journal_seq for event in book.core.service.call(read) if event.type.startswith("step.")]
 
 
@@ -402,8 +404,8 @@ def test_a_redelivery_resumes_a_later_turn_of_its_dispatch_and_loses_no_event(fa
     run = book.get("r")
     with crashlab.holder(looker, settings=book.settings):
         assert run.wait(DEADLINE) == "Done."
+        assert announced(book, run) == commits(run)
     assert [claim.iteration for claim in claims(run)] == list(range(TURNS))
-    assert announced(book, run) == commits(run)
 
 
 @pytest.mark.slow

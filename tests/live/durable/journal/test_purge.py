@@ -176,6 +176,7 @@ def test_purge_is_idempotent_and_spares_other_runs(book, large):
     kept = book.start(large, "q", run_id="r2")
     kept.wait()
     book.start(large, "q", run_id="r").wait()
+    wait_until(lambda: not book.core.worker.holding)  # the last events follow the result
     before = left(book, "r2")
     book.purge("r")
     book.purge("r")
