@@ -246,7 +246,7 @@ async def _permissions(connection: Connection) -> Check:
             await connection.publish(subject, b"", expect=2**62, timeout=0.2)
 
     await asyncio.gather(*map(publish, probes))
-    for subject in (core, names.run("*")):
+    for subject in (core, names.run("*"), names.subject("input", ">")):
         await connection.subscribe(re.sub(r"[*>]", _PROBE, subject), lambda _: asyncio.sleep(0))
     denied = connection.outages.denied
     if not denied:

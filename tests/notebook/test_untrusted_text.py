@@ -201,6 +201,7 @@ EXEMPT = {
     "LaboratoryWidget": "adds a form with the notebook's agents to `ExperimentWidget`",
     "Quiz": "the tutorial's questions",
     "WidgetAssets": "our script and style, without a view",
+    "_LoadingCard": "our own words, and the provider's name from the notebook's code",
     "_finish_card": "shows a `Chat`",
     "_format": "turns what a call displays into a value",
     "_is_view": "recognizes a card among a cell's outputs",
