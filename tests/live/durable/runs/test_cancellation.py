@@ -256,7 +256,8 @@ def test_a_cancellation_before_the_first_call_leaves_nothing_open(book):
     assert started.wait(DEADLINE)
     run.cancel()
     wait_until(lambda: book.status()["holding"] == [])
-    assert [record.kind for record in run.journal()] == ["claim"]
+    claim, request = run.journal()
+    assert (claim.kind, request.kind, request.stopped) == ("claim", "model.failed", True)
 
 
 def test_a_handler_that_catches_its_cancellation_can_store_nothing_more(book):
