@@ -80,7 +80,7 @@ def empty_queues(connection: Connection) -> EmptyQueues:
 
 
 async def stored_cancellation(connection: Connection, run: str) -> RunSnapshot | None:
-    """Wait until a run is cancelled, even if nobody announces that. Return None if the run cannot be read."""
+    """Wait until a run is cancelled, even without an announcement. Return None if the run cannot be read."""
     await asyncio.sleep(_POLL_SECONDS)  # a short turn needs no subscription: the save at its end detects any change
     with suppress(JournalError, *SERVER_ERRORS):  # the holder's heartbeat reads the run too, and reports these
         async with connection.notices(connection.names.run(run), lambda data: b'"cancelled"' in data) as noticed:
