@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import shutil
 import threading
 import time
+from urllib.request import urlopen
 
 import pytest
 from crash.races import race
@@ -24,6 +27,8 @@ from agentbook.jetstream.doctor import doctor
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     servers = Cluster(tmp_path_factory.mktemp("cluster"))
+    for server in servers.servers:
+        server.extra += '\nhttp: "127.0.0.1:-1"'
     try:
         yield servers.start()
     finally:
@@ -75,6 +80,43 @@ def test_a_turn_goes_on_though_the_server_that_leads_its_journal_is_killed(clust
         assert paid == ["paid"]
         assert run.check()
         server.start()
+
+
+def local_state(server, stream):
+    """Return a stream's state on one server, or nothing before the server has loaded the stream."""
+    with urlopen(f"{server.listening['monitoring'][0]}/jsz?streams=true") as response:
+        accounts = json.load(response).get("account_details", [])
+    streams = [found for account in accounts for found in account.get("stream_detail", [])]
+    return next((found["state"] for found in streams if found["name"] == stream), {})
+
+
+def test_a_replica_that_recovers_from_its_log_repeats_a_purge(cluster, tmp_path):
+    with open_book(cluster.url(), settings=Settings(replicas=3, append_deadline=DEADLINE, namespace="purge")) as book:
+        call, connection = book.core.service.call, book.core.connection
+        stream = connection.names.stream(JOURNAL)
+        leader = call(connection.info, JOURNAL)["cluster"]["leader"]
+        replica = cluster.servers[int(leader[1:]) - 1]
+
+        def records_on_replica():
+            """Wait until the replica has the leader's last record, and count all that it has."""
+            last = call(connection.info, JOURNAL)["state"]["last_seq"]
+            wait_until(lambda: local_state(replica, stream).get("last_seq") == last)
+            return local_state(replica, stream)["messages"]
+
+        run = book.start(Agent("greeter", model=ScriptedModel(["Hello."])), "Hi.")
+        run.wait()
+        assert records_on_replica() > 2
+        (messages,) = replica.folder.glob(f"jetstream/*/streams/{stream}/msgs")
+        shutil.copytree(messages, tmp_path / "before")
+        book.purge(run.id)
+        call(connection.publish, connection.names.journal("later", "agent"), b"follows the purge in the log")
+        assert records_on_replica() == 2
+
+        replica.kill()
+        shutil.rmtree(messages)
+        shutil.copytree(tmp_path / "before", messages)  # as if it had died after logging the purge, before applying it
+        replica.start()
+        assert records_on_replica() == 2
 
 
 def test_a_book_opens_though_the_servers_have_no_leader_yet(cluster):

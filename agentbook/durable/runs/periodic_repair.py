@@ -25,7 +25,7 @@ from agentbook.durable.runs.dispatching import ensure, halts_of
 from agentbook.durable.runs.events import StepEvent, end_id, event_of
 from agentbook.durable.runs.halted_duplicates import resume_duplicate
 from agentbook.durable.runs.liveness import Holder, ask_holder
-from agentbook.durable.runs.retention import is_expired, is_half_purged, purge, remove_values_without_run
+from agentbook.durable.runs.retention import finish_purge, is_expired, purge, remove_values_without_run
 from agentbook.durable.runs.run_index import Entry, RunIndex
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.storage import Versioned
@@ -119,13 +119,16 @@ class Reconciler:
             log.warning("Cannot reconcile run %s: %s", stored.run, stored.error)
             return
         age = _seconds_since(stored.time, now)
+        if run.status == "purged":
+            if age > self.settled and await finish_purge(self.connection, run):
+                self.counts["purged"] += 1
+            return
         expired = stored.seq <= old_enough and is_expired(run, age, self.retention)
         if run.ended or expired:
-            half_purged = age > self.settled and await is_half_purged(self.connection, run)
-            if half_purged or expired:
+            if expired:
                 await purge(self.connection, run.run, sweep=False)  # `remove_values_without_run` follows
                 self.counts["purged"] += 1
-            elif run.status != "purged" and age > self.settled and not await self._is_end_published(run):
+            elif age > self.settled and not await self._is_end_published(run):
                 await ensure(self.connection, Versioned(run, stored.seq))
                 self.counts["ended"] += 1
             return

@@ -23,7 +23,7 @@ from agentbook.durable.journal.effect_ledger import settle_before_purge
 from agentbook.durable.journal.fenced_writer import Place, TailMoved, Writer
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.reader import read_journal
-from agentbook.durable.journal.records import Purged, StepAttempt, ToolIntent
+from agentbook.durable.journal.records import Purged, StepAttempt, ToolIntent, decode
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
@@ -34,7 +34,7 @@ from agentbook.durable.runs.timers import now_of
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.refusals import PublishError
 from agentbook.jetstream.client.shared_objects import SharedObjects
-from agentbook.jetstream.client.streams import DEAD, HISTORY, INPUTS, JOURNAL, MEMO, RUNS, TASKS, TIMERS
+from agentbook.jetstream.client.streams import DEAD, HISTORY, INPUTS, JOURNAL, MEMO, RUNS, TASKS, TIMERS, Names
 
 log = logging.getLogger(__name__)
 
@@ -119,9 +119,35 @@ def is_expired(run: RunSnapshot, age: float, retention: float) -> bool:
     return run.ended and run.status != "purged" and run.parent is None and age > retention
 
 
-async def is_half_purged(connection: Connection, run: RunSnapshot) -> bool:
-    """Return whether a purge was interrupted: the run is marked as purged, but its history, deleted last, remains."""
-    return run.status == "purged" and await connection.last(HISTORY, connection.names.history(run.run)) is not None
+async def finish_purge(connection: Connection, run: RunSnapshot) -> bool:
+    """Purge a purged run again if any of its content is stored, and return whether that was so.
+
+    A purge may be interrupted, and a killed server may bring deleted messages back (internals/journal.md, Purge).
+    """
+    if not await _has_content(connection, run):
+        return False
+    await _purge(connection, run.run)
+    return True
+
+
+async def _has_content(connection: Connection, run: RunSnapshot) -> bool:
+    first = await connection.next(JOURNAL, connection.names.journal(run.run, run.step_name), 1)
+    if first is not None and not isinstance(decode(first.data, first.seq), Purged):
+        return True
+    for stream, subject in _content_subjects(connection.names, run.run).items():
+        if await connection.last(stream, subject, rare=True) is not None:
+            return True
+    return False
+
+
+def _content_subjects(names: Names, run: str) -> dict[str, str]:
+    """Return where a run's content is, apart from its journal and its large values, in the order of deletion."""
+    return {
+        MEMO: names.memo(run, "*"),
+        INPUTS: names.subject("input", run, ">"),
+        DEAD: names.dead(run),
+        HISTORY: names.history(run),  # last, because every ended run has one: it marks an interrupted purge
+    }
 
 
 async def purge(connection: Connection, run: str, *, sweep: bool = True) -> None:
@@ -186,20 +212,14 @@ async def _purge(connection: Connection, run: str) -> None:
     await settle_before_purge(connection, run, step)
     await purge_journal(connection, run, step, deadline=connection.settings.append_deadline)
     names = connection.names
-    for stream, subject in (
-        (MEMO, names.memo(run, "*")),
-        (INPUTS, names.subject("input", run, ">")),
-        (TIMERS, names.subject("timer", run, ">")),
-        (TIMERS, names.subject("wake", run, ">")),
-        (TASKS, names.task("*", run, "*", "*")),
-        (DEAD, names.dead(run)),
-    ):
-        await connection.purge(stream, subject)
+    await connection.purge(TIMERS, names.subject("timer", run, ">"))
+    await connection.purge(TIMERS, names.subject("wake", run, ">"))
+    await connection.purge(TASKS, names.task("*", run, "*", "*"))
     await connection.blobs.remove(f"{run}/")
     if run == root_of(run):
         await SharedObjects(connection).release(run)
-    # Delete the history last, so that the reconciler can detect an interrupted purge (`is_half_purged`).
-    await connection.purge(HISTORY, names.history(run))
+    for stream, subject in _content_subjects(names, run).items():
+        await connection.purge(stream, subject)
 
 
 async def made_unsafe_call(connection: Connection, run: RunSnapshot) -> bool:
@@ -322,8 +342,10 @@ async def purge_journal(connection: Connection, run: str, step: str, *, deadline
     subject = connection.names.journal(run, step)
     while True:
         # Purge first, because a full stream would reject the tombstone.
-        await connection.purge(JOURNAL, subject, keep=1)
-        tail = await storage.last_record(connection, run, step)
+        kept = await connection.last(JOURNAL, subject)
+        if kept is not None:
+            await connection.purge(JOURNAL, subject, before=kept.seq)
+        tail = await storage.last_record(connection, run, step)  # again, or a busy holder would always be ahead
         if isinstance(tail, Purged):
             return
         # An empty journal needs a tombstone too: its first holder may be paused just before its claim.

@@ -439,11 +439,12 @@ class Connection:
             return 0
         return cast("dict[str, int]", info["ack_floor"])["stream_seq"]
 
-    async def purge(self, stream: str, subject: str, *, keep: int = 0, before: int = 0) -> int:
-        """Remove a subject's messages, except the newest `keep` or those from sequence `before`. Return how many."""
+    async def purge(self, stream: str, subject: str, *, before: int = 0) -> int:
+        """Remove a subject's messages, except those from sequence `before`. Return how many.
+
+        The server's option ``keep`` is not offered, because a replica skips such a purge when it replays its log.
+        """
         body: Json = {"filter": subject}
-        if keep:
-            body["keep"] = keep
         if before:
             body["seq"] = before
         answer = await self.api.call(f"STREAM.PURGE.{self.names.stream(stream)}", body, timeout=30.0)

@@ -279,7 +279,9 @@ def test_journal_check_fails_a_broken_journal_and_shows_the_records(new_book, ag
     apart = new_book(namespace=f"{agentbook_settings.namespace}x")
     two_turns(apart)
     subject = apart.core.connection.names.journal("r", "agent")
-    apart.core.service.call(apart.core.connection.purge, JOURNAL, subject, keep=2)
+    apart.core.service.call(
+        apart.core.connection.purge, JOURNAL, subject, before=list(apart.get("r").journal())[-2].seq
+    )
     cli = Cli(apart.settings)
     text = cli("journal", "check", "r", code=1)
     assert "head present" in text

@@ -173,7 +173,7 @@ async def test_purge_keeps_the_newest_and_count_counts_wildcards(connection):
     await fill(connection, subject, 5)
     await fill(connection, connection.names.journal("r", "t"), 2)
     assert await connection.count(JOURNAL, connection.names.journal("r", "*")) == 7
-    assert await connection.purge(JOURNAL, subject, keep=1) == 4
+    assert await connection.purge(JOURNAL, subject, before=5) == 4
     assert await connection.count(JOURNAL, subject) == 1
     assert await connection.purge(JOURNAL, subject) == 1
     assert await connection.count(JOURNAL, subject) == 0

@@ -244,7 +244,7 @@ async def test_journal_without_its_first_records_raises_truncated(connection, kn
     await journal.model(answer)
     await journal.model(answer)
     records = await step.audit()
-    await connection.purge("AGENT_JOURNAL", step.subject, keep=len(records) - lost)
+    await connection.purge("AGENT_JOURNAL", step.subject, before=records[lost - 1].seq + 1)
     left = await step.records()
     with pytest.raises(JournalTruncated, match="head missing") as truncated:
         await step.open(iteration=1, dispatch=3, head=records[0].seq if known else None)

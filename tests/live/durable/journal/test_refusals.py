@@ -157,7 +157,8 @@ async def test_journal_missing_its_head_and_an_intent_raises_truncated(step, los
         await call.emit(1)
 
     await journal.tool(ToolCall("x"), "safe", emits)
-    await step.connection.purge("AGENT_JOURNAL", step.subject, keep=4 - lost)
+    records = await step.records()
+    await step.connection.purge("AGENT_JOURNAL", step.subject, before=records[lost].seq)
     result = await outcome(step.open(delivery=2))
     assert isinstance(result, JournalTruncated), repr(result)
 

@@ -246,7 +246,8 @@ def test_unreadable_runs_are_listed_and_hide_no_others(settings):
     async def damage(connection):
         names = connection.names
         step = (await storage.load(connection, "whole")).snapshot.step_name
-        await connection.purge(JOURNAL, names.journal("head", step), keep=1)
+        tail = await connection.last(JOURNAL, names.journal("head", step))
+        await connection.purge(JOURNAL, tail.subject, before=tail.seq)
         last = json.loads((await connection.last(JOURNAL, names.journal("hole", step))).data)
         await connection.publish(names.journal("hole", step), json.dumps({**last, "n": last["n"] + 2}).encode())
         await connection.publish(names.journal("newer", step), b'{"v": 99}')

@@ -1,6 +1,7 @@
 """Each repair of the reconciler, and the runs that it must not touch."""
 
 import asyncio
+import shutil
 from collections import Counter
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -25,7 +26,8 @@ from agentbook.durable.runs.retention import purge
 from agentbook.durable.runs.run_index import Entry
 from agentbook.durable.runs.snapshots import Final, StepSnapshot
 from agentbook.durable.runs.transitions import dispatched, finish
-from agentbook.jetstream.client.streams import HISTORY, JOURNAL, RUNS, TASKS, TIMERS
+from agentbook.jetstream.client.connection import connect
+from agentbook.jetstream.client.streams import DEAD, HISTORY, INPUTS, JOURNAL, MEMO, RUNS, TASKS, TIMERS
 
 pytestmark = [pytest.mark.anyio]
 
@@ -157,6 +159,44 @@ async def test_interrupted_purge_is_finished(connection):
     assert decode(tail.data, tail.seq).kind == "purged"
     await look.look(soon(100))
     assert look.counts == Counter(purged=1), "it is purged"
+
+
+@pytest.mark.parametrize("run", ["r", "r~agent~0~1"])
+@pytest.mark.parametrize("stream", [JOURNAL, MEMO, INPUTS, DEAD])
+async def test_content_that_a_restarted_server_brings_back_is_purged_again(own_server, tmp_path, stream, run):
+    connection = await connect(own_server.target, own_server.settings, provision=True)
+    names = connection.names
+    subject = {
+        JOURNAL: names.journal(run, "agent"),
+        MEMO: names.memo(run, "agent"),
+        INPUTS: names.input(run, "agent", "steer"),
+        DEAD: names.dead(run),
+    }[stream]
+    await start(connection, a_run(run))
+    await Holder(connection, run).claim()
+    await control.end(connection, run)
+    if stream != JOURNAL:
+        await connection.publish(subject, b"secret")
+    content = await connection.last(stream, subject)
+    (messages,) = own_server.folder.glob(f"jetstream/*/streams/{names.stream(stream)}/msgs")
+    shutil.copytree(messages, tmp_path / "before")
+    await purge(connection, run)
+    await storage.create(connection, a_run("r"))  # the sub-agent's root, unless that id is taken
+    await connection.close()
+
+    own_server.kill()
+    shutil.rmtree(messages)
+    shutil.copytree(tmp_path / "before", messages)
+    connection = await connect(own_server.start().target, own_server.settings)
+    try:
+        assert await connection.at(stream, content.seq) == content
+        look = a_reconciler(connection)
+        await look.look(soon(100))
+        assert await connection.at(stream, content.seq) is None
+        await look.look(soon(100))
+        assert look.counts["purged"] == 1
+    finally:
+        await connection.close()
 
 
 async def test_interrupted_end_is_published_and_its_inputs_settled(connection):
