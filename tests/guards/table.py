@@ -442,13 +442,6 @@ GUARDS = (
         "live/durable/runs/test_write_notices.py::test_a_lost_notice_delays_a_steer_by_at_most_100_ms",
     ),
     Guard(
-        "notices: a cancellation ends the trust in a new snapshot",
-        "agents/worker/worker.py",
-        "        storage.forget_created(self.loops.service)\n",
-        "",
-        "live/durable/runs/test_write_notices.py::test_a_run_that_is_cancelled_before_its_delivery_starts_nothing",
-    ),
-    Guard(
         "tries: another effect asks while one is unmatched",
         "agents/worker/tries.py",
         "        if labels:\n",

@@ -144,8 +144,6 @@ class TaskDelivery:
     async def _watch_for_cancellation(self) -> None:
         """Act on a cancellation whose announcement is late or lost."""
         run = await stored_cancellation(self._loops.service, self.run)
-        if run is None:
-            return
         if run.ended:
             self.cancel()
         else:
@@ -162,11 +160,10 @@ class TaskDelivery:
         if not is_redelivery:
             if not handed and await self._router.host_takes_it():
                 return Settlement.LEAVE
-            # No flush is needed: the subscription leaves before the claim, whose write takes much longer.
+            # No flush is needed: the reply to the following read confirms the subscription.
             await self._probes.answer(lambda: self._turn, wait=False)
 
-        created = storage.just_created(self._loops.service, self.run)
-        current = created or await storage.load(self._loops.service, self.run)
+        current = await storage.load(self._loops.service, self.run)
         if current is not None and current.snapshot.status == "completed":
             await ensure(self._loops.service, current)  # its holder may have died just after the save
         if current is None or self._message.is_done(current.snapshot):
@@ -176,7 +173,7 @@ class TaskDelivery:
         code = await self._code_for(current, handed)
         if isinstance(code, Settlement):
             return code
-        current = await self._use_code(code, current, is_noted=created is not None)
+        current = await self._use_code(code, current)
 
         if is_redelivery:
             if await self._probes.held_elsewhere(self._loops.service):
@@ -208,13 +205,12 @@ class TaskDelivery:
         """Return the code for the task, or how to settle it. A remote delivery brings its own code."""
         return await self._router.code_for(current, handed)
 
-    async def _use_code(self, code: Runnable, current: Versioned, *, is_noted: bool) -> Versioned:
-        """Choose the code, and note it in the snapshot. `is_noted` if this book's start has only just done that."""
+    async def _use_code(self, code: Runnable, current: Versioned) -> Versioned:
         run = current.snapshot
         edited = self._known.switch_if_due(run)
         self._code = edited or code
         self._registration = registration_of(self._code)
-        if run.by_name or (is_noted and edited is None and code is self._known.own(run)):
+        if run.by_name:
             return current
         noted, self._changed = await self._router.note_code(current, self._code, is_edited=edited is not None)
         return noted

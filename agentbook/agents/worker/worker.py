@@ -323,7 +323,6 @@ class Worker:
 
     async def _announced(self, announcement: Message) -> None:
         run = announcement.subject.rpartition(".")[2]
-        storage.forget_created(self.loops.service)
         try:
             superseded = Superseded.model_validate_json(announcement.data)
         except ValidationError:

@@ -457,8 +457,7 @@ async def _next_snapshot(connection: Connection, run: str, notified: asyncio.Eve
         saved = await storage.being_saved(connection, run, _SOON_SECONDS)
         if saved is not None:
             return saved
-        return await storage.require(connection, run)
-    return storage.just_created(connection, run) or await storage.require(connection, run)
+    return await storage.require(connection, run)
 
 
 async def _next_pause(notified: asyncio.Event, pause: float) -> float:

@@ -50,8 +50,6 @@ async def start(
             # This create-only write reserves the id, so exactly one of several concurrent callers creates the run.
             created = await storage.create(connection, with_clocks_started(snapshot))
             if created is not None:
-                if is_fresh_id and snapshot.started_by is None:  # otherwise its starter's cancellation may find it
-                    storage.note_created(connection, created)
                 announce(snapshot.run, {}, snapshot.redacted)
                 failpoint("after_save")
                 await ensure(connection, created)

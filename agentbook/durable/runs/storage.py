@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Mapping
 from contextlib import aclosing, contextmanager
 from dataclasses import dataclass
-from weakref import WeakKeyDictionary
 
 from pydantic import JsonValue
 from pydantic_core import from_json
@@ -55,9 +53,6 @@ _WRITE = "Agentbook-Write"
 _RETRY_SECONDS = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 4.0, 4.0, 4.0)
 """Delays in seconds between attempts of a compare-and-swap whose outcome is still undecided."""
 
-_JUST_CREATED = 0.005
-"""Seconds for which a new run's snapshot needs no read: enough for the delivery of its task to an idle worker."""
-
 
 @dataclass(frozen=True, slots=True)
 class Versioned:
@@ -70,9 +65,6 @@ class Versioned:
 _saving: dict[tuple[Connection, str], asyncio.Future[Versioned | None]] = {}
 """The saves in flight, by connection and run id."""
 
-_created: WeakKeyDictionary[Connection, tuple[Versioned, float]] = WeakKeyDictionary()
-"""Each connection's newest run with the time of its creation, until the next save or cancellation of any run."""
-
 _commits: dict[tuple[Connection, int], Commit] = {}
 """The last commits of the runs that are being completed, by connection and sequence."""
 
@@ -81,23 +73,6 @@ async def create(connection: Connection, snapshot: RunSnapshot) -> Versioned | N
     """Store a run's first snapshot, which reserves its id. Return None if the id is taken."""
     value = await spilled(connection, snapshot.run, snapshot.input, "the input")
     return await save(connection, snapshot.model_copy(update={"input": value}), 0)
-
-
-def note_created(connection: Connection, created: Versioned) -> None:
-    """Keep the first snapshot of a run whose id no other caller knows yet, for `just_created`."""
-    _created[connection] = created, time.monotonic()
-
-
-def just_created(connection: Connection, run: str) -> Versioned | None:
-    """Return a run's first snapshot if its write was confirmed a moment ago, so that a read would add nothing."""
-    created, at = _created.get(connection, (None, 0.0))
-    if created is None or created.snapshot.run != run or time.monotonic() - at > _JUST_CREATED:
-        return None
-    return created
-
-
-def forget_created(connection: Connection) -> None:
-    _created.pop(connection, None)
 
 
 async def with_input(connection: Connection, run: RunSnapshot) -> RunSnapshot:
@@ -268,7 +243,6 @@ async def save(
     subject = connection.names.run(snapshot.run)
     what = f"the snapshot of run {snapshot.run}"
     data = snapshot.encode()
-    forget_created(connection)
     key = (connection, snapshot.run)
     outcome = _saving[key] = asyncio.get_running_loop().create_future()
     saved = None

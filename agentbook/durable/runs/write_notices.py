@@ -7,9 +7,9 @@ between the two. The notice may arrive before the write is stored, or the write 
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import time
-from contextlib import suppress
 from weakref import WeakKeyDictionary
 
 from agentbook.base.errors import JournalError
@@ -17,6 +17,8 @@ from agentbook.durable.runs import storage
 from agentbook.durable.runs.consumer import SERVER_ERRORS
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
+
+log = logging.getLogger(__name__)
 
 TRUSTED_SECONDS = 0.1
 """How long a queue counts as empty without a read. A lost notice delays an input by at most this time."""
@@ -79,19 +81,25 @@ def empty_queues(connection: Connection) -> EmptyQueues:
     return queues
 
 
-async def stored_cancellation(connection: Connection, run: str) -> RunSnapshot | None:
-    """Wait until a run is cancelled, even without an announcement. Return None if the run cannot be read."""
-    await asyncio.sleep(_POLL_SECONDS)  # a short turn needs no subscription: the save at its end detects any change
-    with suppress(JournalError, *SERVER_ERRORS):  # the holder's heartbeat reads the run too, and reports these
-        async with connection.notices(connection.names.run(run), lambda data: b'"cancelled"' in data) as noticed:
-            polls = 1
-            while True:
-                for _ in range(polls):
-                    await asyncio.sleep(_POLL_SECONDS)
-                    current = await storage.load(connection, run)
-                    if current is not None and current.snapshot.cancelled:
-                        return current.snapshot
-                await noticed.wait()
-                noticed.clear()
-                polls = _POLLS if connection.connected else 1  # that read waits for the reconnect
-    return None
+async def stored_cancellation(connection: Connection, run: str) -> RunSnapshot:
+    """Wait until a run is cancelled, even without an announcement, and return its snapshot."""
+    while True:
+        await asyncio.sleep(_POLL_SECONDS)  # a short turn needs no subscription: the save at its end detects any change
+        try:
+            return await _watch_snapshot(connection, run)
+        except (JournalError, *SERVER_ERRORS) as error:  # the holder's heartbeat reads the run too, and reports these
+            log.debug("Cannot watch run %s for a cancellation, retrying: %s", run, error)
+
+
+async def _watch_snapshot(connection: Connection, run: str) -> RunSnapshot:
+    async with connection.notices(connection.names.run(run), lambda data: b'"cancelled"' in data) as noticed:
+        polls = 1
+        while True:
+            for _ in range(polls):
+                await asyncio.sleep(_POLL_SECONDS)
+                current = await storage.load(connection, run)
+                if current is not None and current.snapshot.cancelled:
+                    return current.snapshot
+            await noticed.wait()
+            noticed.clear()
+            polls = _POLLS if connection.connected else 1  # that read waits for the reconnect

@@ -175,12 +175,11 @@ def test_the_engine_does_not_read_the_snapshot_that_its_own_holder_has_saved(new
     assert reads_at_save == [1], "only the worker reads it, when it takes the task"
 
 
-def test_a_new_run_reads_nothing_and_sends_an_engine_only_its_end(new_book, monkeypatch):
+def test_a_new_run_reads_only_its_snapshot_and_sends_an_engine_only_its_end(new_book, monkeypatch):
     monkeypatch.setattr(write_notices, "TRUSTED_SECONDS", NEVER)
     monkeypatch.setattr(write_notices, "_POLL_SECONDS", NEVER)
     monkeypatch.setattr(fenced_writer, "_JUST_NOW", -1)
     monkeypatch.setattr(fenced_writer, "_AFTER_CLAIM", NEVER)
-    monkeypatch.setattr(storage, "_JUST_CREATED", NEVER)
     book = new_book(ack_wait=NEVER)
     connection = book.core.connection
     requests = requests_to(book, ">")
@@ -192,7 +191,7 @@ def test_a_new_run_reads_nothing_and_sends_an_engine_only_its_end(new_book, monk
 
     settling = {"subjects_filter": connection.names.subject("input", run.id, ">")}
     wait_until(lambda: settling in reads())
-    assert reads() == [settling]
+    assert reads() == [{"last_by_subj": connection.names.run(run.id)}, settling]
     wait_until(lambda: not book.core.worker.holding)
     assert book.core.service.call(connection.subjects, HISTORY, connection.names.history(run.id)) == {
         connection.names.event(run.id, applied=True): TURNS,

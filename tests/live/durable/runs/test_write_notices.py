@@ -9,6 +9,7 @@ from contextlib import suppress
 
 import pytest
 from support.deadlines import DEADLINE, NEVER
+from support.engine_driver import a_run
 from support.processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool
@@ -118,8 +119,19 @@ async def test_an_unannounced_cancellation_interrupts_a_block_without_a_heartbea
     await running
 
 
+@pytest.mark.anyio
+async def test_the_watch_for_a_cancellation_outlasts_a_failed_read(connection, caplog):
+    caplog.set_level("DEBUG", write_notices.__name__)
+    damaged = await connection.publish(connection.names.run("r"), b"damaged")
+    watch = asyncio.create_task(write_notices.stored_cancellation(connection, "r"))
+    await asyncio.to_thread(wait_until, lambda: watch.done() or "Cannot watch run r" in caplog.text)
+    cancelled = finish(a_run(), Final(status="cancelled"))
+    assert await storage.save(connection, cancelled, damaged.seq)
+    assert await watch == cancelled
+
+
 @pytest.mark.parametrize("how", ["announced by another book", "stored by this book", "stored by another book"])
-def test_a_run_that_is_cancelled_before_its_delivery_starts_nothing(new_book, monkeypatch, how):
+def test_a_run_that_is_cancelled_before_its_delivery_starts_nothing(new_book, how):
     book, other = new_book(concurrency=1), new_book()
     release = threading.Event()
     paid = []
@@ -138,8 +150,6 @@ def test_a_run_that_is_cancelled_before_its_delivery_starts_nothing(new_book, mo
         wait_until(lambda: queued.id not in book.core.worker.known.runs)
     else:
         cancel_silently(book if how == "stored by this book" else other, queued.id)
-    monkeypatch.setattr(storage, "_JUST_CREATED", 0 if how == "stored by another book" else NEVER)
-    assert storage.just_created(book.core.connection, queued.id) is None
     release.set()
 
     first.wait()
