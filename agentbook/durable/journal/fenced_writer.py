@@ -33,10 +33,10 @@ from agentbook.base.failpoints import failpoint
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.fold_cache import Memo, compressed, memo_name
 from agentbook.durable.journal.payloads import spill, store_value
+from agentbook.durable.journal.record_drafts import RecordDraft
 from agentbook.durable.journal.records import (
     Claim,
     Commit,
-    Draft,
     KeyRevoked,
     Pause,
     Purged,
@@ -117,7 +117,7 @@ class _Pending:
         read: the record as a replay will read it, including its large values.
     """
 
-    record: Record | Draft[Record]
+    record: Record | RecordDraft[Record]
     n: int
     data: bytes
     read: Record
@@ -172,7 +172,7 @@ class Writer:
         self._has_just_claimed = False
         self._ended = ""
         self._pending: _Pending | None = None
-        self._orphaned: tuple[tuple[Record | Draft[Record], str, LocalRedactor], ...] = ()
+        self._orphaned: tuple[tuple[Record | RecordDraft[Record], str, LocalRedactor], ...] = ()
         self._sending: asyncio.Task[None] | None = None
         self._outcomes_in_flight = 0
         self._lock = asyncio.Lock()
@@ -208,7 +208,7 @@ class Writer:
         self.ended_by = self.ended_by or signal
         return self.ended_by
 
-    async def append(self, record: R | Draft[R], *, what: str = "a record", before: Before = None) -> R:
+    async def append(self, record: R | RecordDraft[R], *, what: str = "a record", before: Before = None) -> R:
         """Add the envelope to a record, append it at this writer's tail, and return it as stored.
 
         A patient task (internals/journal.md, Outages) waits out an unavailable server or a full stream.
@@ -259,7 +259,7 @@ class Writer:
         finally:
             self._sending = None
 
-    def _keep(self, record: Record | Draft[Record], what: str) -> None:
+    def _keep(self, record: Record | RecordDraft[Record], what: str) -> None:
         """Queue a result whose caller was cancelled before sending it. The writer's next operation stores it."""
         if record.kind in _RESULTS and (self._pending is None or self._pending.record is not record):
             self._orphaned += ((record, what, self.redactor),)
@@ -316,7 +316,7 @@ class Writer:
 
     async def append_claim(
         self,
-        claim: Claim | Draft[Claim] | Resolution | StepRuling | StepSkipped | KeyRevoked | Replaced | Purged,
+        claim: Claim | RecordDraft[Claim] | Resolution | StepRuling | StepSkipped | KeyRevoked | Replaced | Purged,
         *,
         what: str = "the claim",
         ttl: str | None = None,
@@ -336,7 +336,7 @@ class Writer:
     def _holder_has_waited(self) -> None:
         self._has_just_claimed = False
 
-    async def claim_again(self, claim: Claim | Draft[Claim], claim_id: str) -> None:
+    async def claim_again(self, claim: Claim | RecordDraft[Claim], claim_id: str) -> None:
         """Append a new claim for code that has been waiting in this process. Raises as `append_claim` does."""
         async with self._lock:
             self.claim = claim_id
@@ -446,7 +446,7 @@ class Writer:
                 finally:
                     self._orphaned = self._orphaned[1:]
 
-    def _encoded(self, record: Record | Draft[Record], at: str) -> bytes:
+    def _encoded(self, record: Record | RecordDraft[Record], at: str) -> bytes:
         place = self.place
         envelope = {
             "run": place.run,
@@ -459,7 +459,7 @@ class Writer:
         }
         return record.encode_with(envelope)
 
-    async def _append(self, record: Record | Draft[Record], what: str, ttl: str | None = None) -> Record:
+    async def _append(self, record: Record | RecordDraft[Record], what: str, ttl: str | None = None) -> Record:
         redactor = self.redactor
         plain = self._encoded(record, timestamp(self.clock.now()))
         whole = redactor.encoded(plain)

@@ -7,10 +7,8 @@ stored format and never change.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, ClassVar, Generic, Literal, Self, TypeVar, cast, get_args
+from typing import Any, ClassVar, Literal, Self, cast, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, ValidationError, model_validator
 from pydantic_core import PydanticSerializationError, from_json, to_json
@@ -895,41 +893,6 @@ RECORD_KINDS: tuple[str, ...] = tuple(map(str, _MODELS))
 
 FENCING = ("claim", "resolution", "step.ruling", "step.skipped", "key.revoked", "replaced", "purged")
 """The record kinds that may carry a new claim id, which fences all earlier writers of the journal."""
-
-
-R_co = TypeVar("R_co", bound=Record, covariant=True)
-
-_KINDS = {model: str(kind) for kind, model in _MODELS.items()}
-_JSON_TYPES = frozenset({type(None), bool, int, float, str, list, dict})
-_DICTS_OF_MODELS = frozenset({"changed", "initial"})
-
-
-@dataclass(frozen=True, slots=True)
-class Draft(Generic[R_co]):
-    """The JSON of a record without its envelope, which a writer accepts in place of the model.
-
-    The writer validates every record by reading it back, so the model of a frequent record is built only then.
-    """
-
-    model: type[R_co]
-    kind: str
-    data: bytes
-
-    def encode_with(self, envelope: dict[str, Any]) -> bytes:
-        return b"%b,%b" % (to_json({"v": FORMAT_VERSION, "kind": self.kind, **envelope})[:-1], self.data[1:])
-
-    def read_back(self, data: bytes) -> R_co:
-        return cast("R_co", self.model.read_back(data))
-
-
-def draft(model: type[R_co], fields: dict[str, object]) -> R_co | Draft[R_co]:
-    """Serialize a record's fields. If they are not plain JSON, build the model, whose `encode` deals with that."""
-    if _JSON_TYPES.issuperset(map(type, fields.values())) and _DICTS_OF_MODELS.isdisjoint(fields):
-        with suppress(PydanticSerializationError):
-            data = to_json(fields)
-            if b"NaN" not in data and b"Infinity" not in data:
-                return Draft(model, _KINDS[model], data)
-    return cast("R_co", model.model_validate(fields))
 
 
 def usage_in(record: Record) -> dict[str, JsonValue] | None:

@@ -14,7 +14,8 @@ from agentbook.durable.journal.approval_requests import is_restart
 from agentbook.durable.journal.error_locations import with_cell_numbers
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import PastCall
-from agentbook.durable.journal.records import Answer, Draft, ErrorInfo, Interruption, Replay, ToolResult
+from agentbook.durable.journal.record_drafts import RecordDraft
+from agentbook.durable.journal.records import Answer, ErrorInfo, Interruption, Replay, ToolResult
 
 _ERROR_CHARACTERS = 16_384
 _FRAMES = 12
@@ -126,7 +127,7 @@ def cancelled_outcome(declared: Replay, partial: Sequence[JsonValue], by: str = 
     return {"interrupted": Interruption(partial=list(partial), cause=cause)}
 
 
-async def append_result(writer: Writer, result: ToolResult | Draft[ToolResult], name: str) -> ToolResult:
+async def append_result(writer: Writer, result: ToolResult | RecordDraft[ToolResult], name: str) -> ToolResult:
     """Append a tool result. If its value cannot be stored, append a result without the value.
 
     The substitute must still end the call, so that it does not run again, and must keep an unknown outcome unknown.
@@ -134,7 +135,7 @@ async def append_result(writer: Writer, result: ToolResult | Draft[ToolResult], 
     try:
         return await writer.append(result, what=f"the result of {name}")
     except (PayloadTooLarge, ValueNotJournalable) as error:
-        if isinstance(result, Draft):
+        if isinstance(result, RecordDraft):
             result = result.read_back(result.data)
         fields: dict[str, object] = {"position": result.position, "intent": result.intent, "ms": result.ms}
         if result.interrupted is not None:

@@ -19,6 +19,7 @@ from agentbook.base.failpoints import failpoint
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.fenced_writer import Before, Writer
 from agentbook.durable.journal.fold import Facts
+from agentbook.durable.journal.record_drafts import draft
 from agentbook.durable.journal.records import (
     Answer,
     ErrorInfo,
@@ -34,7 +35,6 @@ from agentbook.durable.journal.records import (
     StepValue,
     Timer,
     TimerFired,
-    draft,
 )
 from agentbook.durable.journal.tool_results import error_info, errors_in
 

@@ -21,16 +21,8 @@ from agentbook.durable.journal.approval_requests import denial_of
 from agentbook.durable.journal.fenced_writer import Place, TailMoved, Writer, fenced_by
 from agentbook.durable.journal.fold import DIED, Fold
 from agentbook.durable.journal.reader import FoldCache, only_user_records_since, read_fold
-from agentbook.durable.journal.records import (
-    Claim,
-    Commit,
-    ErrorInfo,
-    Interruption,
-    Pause,
-    Resolution,
-    ToolResult,
-    draft,
-)
+from agentbook.durable.journal.record_drafts import draft
+from agentbook.durable.journal.records import Claim, Commit, ErrorInfo, Interruption, Pause, Resolution, ToolResult
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.replay_by_position import open_before, resolved_before
 from agentbook.durable.journal.state_store import initial_values

@@ -22,7 +22,8 @@ from agentbook.durable.calls.tool_call_types import CallProgress
 from agentbook.durable.journal import replay_by_position
 from agentbook.durable.journal.checkpoints import copied
 from agentbook.durable.journal.model_requests import RequestPart, digest_of, parts_of
-from agentbook.durable.journal.records import ErrorInfo, FailedRequest, ModelResponse, draft
+from agentbook.durable.journal.record_drafts import draft
+from agentbook.durable.journal.records import ErrorInfo, FailedRequest, ModelResponse
 from agentbook.durable.journal.tool_results import error_info
 
 Response = TypeVar("Response")

@@ -47,15 +47,8 @@ from agentbook.durable.journal.approval_requests import approved_input, denial_o
 from agentbook.durable.journal.error_outcomes import why_unknown
 from agentbook.durable.journal.fenced_writer import Before
 from agentbook.durable.journal.fold import DIED, PastCall
-from agentbook.durable.journal.records import (
-    Draft,
-    Interruption,
-    Resolution,
-    ToolIntent,
-    ToolPartial,
-    ToolResult,
-    draft,
-)
+from agentbook.durable.journal.record_drafts import RecordDraft, draft
+from agentbook.durable.journal.records import Interruption, Resolution, ToolIntent, ToolPartial, ToolResult
 from agentbook.durable.journal.state_fold import identity_of
 from agentbook.durable.journal.tool_results import (
     append_result,
@@ -493,7 +486,7 @@ class DurableToolCall(DurableCall[ToolOutcome]):
         fields = {"position": self._position, "intent": self._intent, **ending, "ms": ms_since(self._started_at)}
         return await self._store(draft(ToolResult, fields), self._how)
 
-    async def _store(self, result: ToolResult | Draft[ToolResult], how: How) -> ToolOutcome:
+    async def _store(self, result: ToolResult | RecordDraft[ToolResult], how: How) -> ToolOutcome:
         record = await append_result(self.writer, result, self.name)
         failpoint("after_result", record.iteration, self.name)
         return self._report(record, how)

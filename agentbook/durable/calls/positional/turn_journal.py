@@ -47,6 +47,7 @@ from agentbook.durable.journal.checkpoints import copied
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.model_requests import credentials_of
+from agentbook.durable.journal.record_drafts import draft
 from agentbook.durable.journal.records import (
     Action,
     Commit,
@@ -58,7 +59,6 @@ from agentbook.durable.journal.records import (
     StepAttempt,
     ToolIntent,
     Wait,
-    draft,
 )
 from agentbook.durable.journal.repeated_calls import EarlierCall
 from agentbook.durable.journal.unknown_outcomes import may_have_happened_in

@@ -25,7 +25,8 @@ from agentbook.base.state.values import StoredValue
 from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal import fenced_writer
 from agentbook.durable.journal.fenced_writer import TailMoved
-from agentbook.durable.journal.records import Claim, Commit, Role, StepValue, draft
+from agentbook.durable.journal.record_drafts import draft
+from agentbook.durable.journal.records import Claim, Commit, Role, StepValue
 from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.client.refusals import StreamFull
 
