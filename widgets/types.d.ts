@@ -14,7 +14,6 @@ declare namespace ab {
     key: string;
     saves: number;
     exported: string;
-    heading: string;
   }
 
   interface Model<Incoming extends Message = Message> {

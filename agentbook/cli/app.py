@@ -34,7 +34,7 @@ _COMMON: dict[str, str] = {
 """The commands that ``agentbook --help`` describes, each as ``module.attribute`` in this package."""
 
 _BY_TOPIC: dict[str, list[str]] = {
-    "Inspect": ["calls.calls", "runs.graph", "runs.inputs", "runs.attach", "runs.compare"],
+    "Inspect": ["calls.calls", "runs.graph", "runs.inputs", "runs.attach", "runs.compare", "runs.export"],
     "Respond": [
         "runs.answer",
         "runs.approve",

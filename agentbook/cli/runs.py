@@ -288,6 +288,13 @@ def compare(
     say_lines(agentbook.compare(*compared))
 
 
+def export(
+    run: Run, file: Annotated[Path, typer.Argument(help="NAME.html for a browser, or NAME.jsonl for agentbook.load.")]
+) -> None:
+    """Write a run and its sub-agents to one file."""
+    say(f"Exported run {run.id} to {run.export(file)}.")
+
+
 def table(found: list[RunInfo], width: int | None, now: datetime) -> list[str]:
     """Return a header and a line for each run.
 

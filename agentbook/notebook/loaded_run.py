@@ -5,46 +5,30 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-import traitlets
-
-from agentbook.book.live.timeline_presenter import TableRequest
 from agentbook.book.reading.export import LoadedRun
 from agentbook.notebook.widgets import LiveWidget
 from agentbook.views import messages
-from agentbook.views.chat import display as chat_display
-from agentbook.views.chat.call_panel import Panel
-from agentbook.views.timeline.slider import Past, present
+from agentbook.views.chat.display import render_html
+from agentbook.views.read_only_card import VIEW_SHEETS, WIDGET_SHEETS
 
 
 class LoadedRunWidget(LiveWidget):
-    """The timeline of an exported run, with its slider and the panels of its calls."""
-
-    heading = traitlets.Unicode().tag(sync=True)
+    """The card of an exported run, as in its HTML file."""
 
     def __init__(self, run: LoadedRun) -> None:
-        super().__init__(run, "loaded_run", ["chat", "timeline"], ["timeline.css", "chat.css", "card.css"])
-        self._loaded = run
-        self._timeline = run.timeline
-        self.heading = self._timeline.head.to_html()
+        super().__init__(run, "read_only_card", VIEW_SHEETS, WIDGET_SHEETS)
+        self._card = run._read_only_card()
 
     def _first_copy(self) -> Mapping[str, object]:
-        return self._timeline._repr_mimebundle_()
+        timeline = self._card.timeline
+        html = render_html(self._card.chat, {"timeline": timeline.table_html()}, has_cell=False)
+        return {"text/html": html, "text/plain": str(timeline)}
 
     def _on_message(self, _: object, message: dict[str, object], __: object) -> None:
         request = str(message.get("id"))
+        self.send({"type": "heard", "id": request})
         try:
-            reply = self._reply(message, request)
+            reply = self._card.answer(message)
         except Exception as error:  # noqa: BLE001 - the view shows it
             reply = messages.error(request, f"{type(error).__name__}: {error}")
-        self.send({**reply, "id": request})
-
-    def _reply(self, message: dict[str, object], request: str) -> messages.Message:
-        if message.get("type") == "panel":
-            calls = self._loaded.calls()
-            call = calls.find(str(message.get("position")))
-            of_same_run = [other for other in calls if other.run == call.run]
-            return chat_display.panel(Panel(call, of_same_run), request)
-        wanted = TableRequest.model_validate(message)
-        if wanted.record is None:
-            return present(self._timeline, wanted.page)
-        return Past(self._timeline).at(wanted.record, wanted.page)
+        self.send({**reply, "id": request, "part": message.get("part")})

@@ -11,7 +11,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from agentbook.views import call_list, costs, dashboard, events, run_facts, state, tables
+    from agentbook.views import call_list, card_file, costs, dashboard, events, read_only_card, run_facts, state, tables
     from agentbook.views.chat import asks, forms, transcript
     from agentbook.views.chat import types as chat_types
     from agentbook.views.graph import agent_outline, run_graph
@@ -21,11 +21,13 @@ __all__ = [
     "agent_outline",
     "asks",
     "call_list",
+    "card_file",
     "chat_types",
     "costs",
     "dashboard",
     "events",
     "forms",
+    "read_only_card",
     "run_facts",
     "run_graph",
     "run_timeline",

@@ -6,23 +6,13 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Protocol
 
-from pydantic import BaseModel
-
 from agentbook.book.live.followers import LiveTimeline
 from agentbook.views.messages import Message
-from agentbook.views.timeline.slider import Past, present
+from agentbook.views.timeline.slider import Past, TableRequest, present
 
 
 class _Views(Protocol):
     timeline: LiveTimeline
-
-
-class TableRequest(BaseModel):
-    """Which table a view asks for."""
-
-    id: str | None = None
-    record: int | None = None
-    page: int | None = None
 
 
 class TimelinePresenter:

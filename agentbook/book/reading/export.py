@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from agentbook.views.chat.types import Ask, InputStatus
     from agentbook.views.costs import Costs
     from agentbook.views.graph.formats import Direction, Graph
+    from agentbook.views.read_only_card import ReadOnlyCard
     from agentbook.views.run_facts import RunFacts
     from agentbook.views.timeline.run_timeline import Timeline
 
@@ -165,6 +166,11 @@ class Readable(LiveDisplay, ABC):
         """The run's conversation, with its calls, queued inputs and open questions."""
         inputs, asks = self._beside()
         return views.transcript.build(*self._to_show(), inputs, asks, self._timeline_to_show)
+
+    def _read_only_card(self) -> ReadOnlyCard:
+        inputs, asks = self._beside()
+        timeline = views.run_timeline.build(*self._to_show()).adopt(self._timeline_to_show)
+        return views.read_only_card.ReadOnlyCard(timeline, inputs, asks)
 
     def _timeline_to_show(self, run: str) -> Timeline | None:
         child = self._child(run)
@@ -451,6 +457,10 @@ def loaded(tree: Sequence[Whole]) -> LoadedRun:
 def _lines(path: Path) -> Iterator[tuple[int, Json]]:
     with path.open("rb") as file:
         for number, line in enumerate(file, 1):
+            if line.startswith(b"<!doctype html>"):
+                raise JournalError(
+                    f"{path} is a page for a browser, and cannot be loaded. Export the run as {path.stem}.jsonl."
+                )
             try:
                 parsed = from_json(line)
             except ValueError:

@@ -7,9 +7,12 @@ Only a run with variables or files gets ``variables``, the HTML of its state.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 from itertools import groupby, pairwise
+
+from pydantic import BaseModel
 
 from agentbook.durable.journal.state_fold import NO_STATE
 from agentbook.history.calls import Call, Event
@@ -31,19 +34,31 @@ _CRASH_COLUMN = Column(CRASH, "if the process died here", fence=True)
 _COMMITTED = "not visited again"
 
 
+class TableRequest(BaseModel):
+    """Which table a view asks for."""
+
+    id: str | None = None
+    record: int | None = None
+    page: int | None = None
+
+
 def present(timeline: Timeline, page: int | None = None) -> Message:
     """Return a page of the current table."""
-    lines = outline(timeline)
-    shown, paging = _paged(lines, page, len(lines))
-    if timeline.history.state is not NO_STATE:
-        paging["variables"] = state.at_slider(timeline.history, is_present=True, is_marked=False)
-    return {
+    return next(present_pages(timeline, page))
+
+
+def present_pages(timeline: Timeline, first: int | None = None) -> Iterator[Message]:
+    """Yield the page that `present` returns, and then the other pages."""
+    table: Message = {
         "type": "table",
-        "html": timeline_html.render(sections(rows_of(lines[shown]), timeline), live=True),
         "records": sum(len(part.history.records) for part in timeline.tree()),
         "caption": timeline.totals,
-        **paging,
     }
+    if timeline.history.state is not NO_STATE:
+        table["variables"] = state.at_slider(timeline.history, is_present=True, is_marked=False)
+    lines = outline(timeline)
+    for shown, paging in _pages(lines, first, len(lines)):
+        yield {**table, **paging, "html": timeline_html.render(sections(rows_of(lines[shown]), timeline), live=True)}
 
 
 class Past:
@@ -58,33 +73,43 @@ class Past:
         self._records = {run: list(part.history.records.values()) for run, part in parts.items()}
         self._with_state = {run for run, part in parts.items() if part.history.state is not NO_STATE}
 
+    @cached_property
+    def stops(self) -> list[tuple[int, str]]:
+        """The sequence and the run of each record, in the slider's order."""
+        return sorted((record.seq, run) for run, records in self._records.items() for record in records)
+
     def at(self, number: int, page: int | None = None) -> Message:
         """Return a page of the table after the slider's record `number`, with what a crash would do to each call."""
-        stops: list[tuple[int, str]] = []
-        for run, records in self._records.items():
-            stops += [(record.seq, run) for record in records]
-        stops.sort()
+        return next(self.pages_at(number, page))
+
+    def pages_at(self, number: int, first: int | None = None) -> Iterator[Message]:
+        """Yield the page that `at` returns, and then the other pages of that table."""
+        stops = self.stops
         if not stops:
-            return present(self._until(self._run, 0))
+            yield present(self._until(self._run, 0))
+            return
         number = min(max(number, 1), len(stops))
         seq, writer = stops[number - 1]
         parts = {run: self._until(run, seq) for run in self._records}
         timeline = parts[self._run].adopt(parts.get)
         histories = {run: part.history for run, part in parts.items()}
         current = histories[writer].events[-1]
-        shown, paging = _predicted(timeline, predict(timeline.history, None, histories.get), current, page)
         whose = "record" if writer == self._run else "sub-agent's record"
         counted = f"{whose} {len(histories[writer].records):,} of {len(self._records[writer]):,}"
-        return {
+        table: Message = {
             "type": "table",
-            "html": timeline_html.render(shown, live=True),
             "record": number,
             "records": len(stops),
             "caption": words.joined(counted, histories[writer].records[seq].kind),
             "position": _newest_position(histories[writer].events),
-            **paging,
             **self._variables(histories, writer),
         }
+        predictions = predict(timeline.history, None, histories.get)
+        lines, folded = _fold_committed_turns(timeline, predictions)
+        newest = next((index for index, line in enumerate(lines) if _shows(line, current)), len(lines))
+        for shown, paging in _pages(lines, first, newest):
+            found = _predicted(timeline, predictions, current, lines[shown], folded, is_last=shown.stop == len(lines))
+            yield {**table, **paging, "html": timeline_html.render(found, live=True)}
 
     def _variables(self, histories: Mapping[str, History], writer: str) -> Message:
         """Return the state of the run that has written the record. A sub-agent without one shows the root's."""
@@ -122,20 +147,23 @@ def _fold_committed_turns(
 
 
 def _predicted(
-    timeline: Timeline, predictions: Mapping[Call, Prediction], current: Event, page: int | None
-) -> tuple[list[Section], Message]:
-    lines, folded = _fold_committed_turns(timeline, predictions)
-    newest = next((index for index, line in enumerate(lines) if _shows(line, current)), len(lines))
-    shown, paging = _paged(lines, page, newest)
-    rows = [_folded(line, folded[line]) if line in folded else row_of(line) for line in lines[shown]]
+    timeline: Timeline,
+    predictions: Mapping[Call, Prediction],
+    current: Event,
+    lines: Sequence[Line],
+    folded: Mapping[Line, list[Call]],
+    *,
+    is_last: bool,
+) -> list[Section]:
+    rows = [_folded(line, folded[line]) if line in folded else row_of(line) for line in lines]
     unrecorded = Row("an unrecorded model request or safe step")
     if rows:
         unrecorded.turn = rows[-1].turn
-    may_be_calling = shown.stop == len(lines) and any(process.ended is None for process in timeline.history.processes)
+    may_be_calling = is_last and any(process.ended is None for process in timeline.history.processes)
     all_rows = [*rows, unrecorded] if may_be_calling else rows
     found = sections(all_rows, timeline)
     unrecorded.cells[CRASH] = Mark("runs, even if it was in flight")
-    for line, row in zip(lines[shown], rows, strict=True):
+    for line, row in zip(lines, rows, strict=True):
         row.took = ""
         row.is_current = _shows(line, current)
         call = folded[line][0] if line in folded else line.call
@@ -146,7 +174,7 @@ def _predicted(
             if reason and line not in folded:
                 text += f": {reason}"
             row.cells[CRASH] = Mark(text, word.tone)
-    return [Section([*section.columns, _CRASH_COLUMN], section.rows) for section in found], paging
+    return [Section([*section.columns, _CRASH_COLUMN], section.rows) for section in found]
 
 
 def _shows(line: Line, event: Event) -> bool:
@@ -162,13 +190,16 @@ def _folded(first: Line, calls: Sequence[Call]) -> Row:
     return Row(f"turn {first.turn} · {words.plural(len(calls), 'call')}", cells=cells, turn=first.turn)
 
 
-def _paged(lines: Sequence[Line], page: int | None, newest: int) -> tuple[slice, Message]:
+def _pages(lines: Sequence[Line], page: int | None, newest: int) -> Iterator[tuple[slice, Message]]:
+    """Yield `page`, which defaults to that of the line `newest`, and then the other pages."""
     count = max(len(lines) // PAGE, 1)
     bounds = [*range(0, count * PAGE, PAGE), len(lines)]
     pages = [slice(start, stop) for start, stop in pairwise(bounds)]
     wanted = newest // PAGE if page is None else page
-    index = min(max(wanted, 0), count - 1)
-    return pages[index], {"page": index, "pages": [_title(lines[span]) for span in pages]}
+    first = min(max(wanted, 0), count - 1)
+    titles: Message = {"pages": [_title(lines[span]) for span in pages]}
+    for index in dict.fromkeys([first, *range(count)]):
+        yield pages[index], {"page": index, **titles}
 
 
 def _title(lines: Sequence[Line]) -> str:

@@ -1,0 +1,129 @@
+"""A run's card as one HTML file, with every reply that the card can ask for. `card_file.js` reads them.
+
+Replies repeat each other: a table has most rows of the previous record's, and a model request has all earlier messages.
+So each reply is cut into pieces, and each distinct piece is stored once.
+"""
+
+from __future__ import annotations
+
+import gzip
+import json
+import re
+from base64 import b64encode
+from collections.abc import Iterable, Iterator
+from hashlib import sha256
+from html import escape
+from itertools import pairwise
+from typing import cast
+
+from agentbook.views import words
+from agentbook.views.html import stylesheet
+from agentbook.views.messages import Message
+from agentbook.views.read_only_card import VIEW_SHEETS, WIDGET_SHEETS, ReadOnlyCard
+from agentbook.views.timeline.run_timeline import Timeline
+from agentbook.views.timeline.slider import Past, present_pages
+from agentbook.views.widget_sources import module
+
+EVERY_RECORD = 750
+"""Up to this many records, the slider stops at each. A stop takes time in proportion to the run's length."""
+
+_FEWEST_STOPS = 20
+_AROUND_TAKEOVER = 5  # records on each side
+# Where a reply's JSON is cut. This affects only the file's size.
+_CUT = re.compile(r'</tr>|<div class=\\"ab-message|<img |;base64,[\w+/=]+')
+
+# The run's text is in base64, where it cannot end its element. Only the title is not.
+_PAGE = """<!doctype html>
+<html lang="en">
+<head>
+<meta charset="utf-8">
+<meta http-equiv="Content-Security-Policy" content="{policy}">
+<meta http-equiv="X-DNS-Prefetch-Control" content="off">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<meta name="color-scheme" content="light dark">
+<title>{title}</title>
+<link rel="icon" href="data:,">
+<style>{style}</style>
+</head>
+<body>
+<main>Loading the run… If this text stays, download the whole file, and open it in a browser with JavaScript.</main>
+<script type="application/octet-stream" id="replies">{replies}</script>
+<script type="module">{script}</script>
+</body>
+</html>
+"""
+_POLICY = (
+    "default-src 'none'; script-src 'sha256-{}'; style-src 'unsafe-inline'; img-src data:; "
+    "base-uri 'none'; form-action 'none'"
+)
+
+
+def render(card: ReadOnlyCard) -> bytes:
+    """Return the content of the file."""
+    script = module("card_file.js")
+    page = _PAGE.format(
+        policy=_POLICY.format(b64encode(sha256(script.encode()).digest()).decode()),
+        title=escape(words.joined(card.chat.frame.title, card.chat.frame.agent)),
+        style=stylesheet(*VIEW_SHEETS) + "".join(map(module, [*WIDGET_SHEETS, "card_file.css"])),
+        replies=_packed(_replies(card)),
+        script=script,
+    )
+    return page.encode()
+
+
+def _packed(replies: Iterable[tuple[str, Message]]) -> str:
+    """Store each reply as the differences between the indexes of its pieces, which compress better than the indexes."""
+    pieces: dict[str, int] = {}
+    steps: dict[str, list[int]] = {}
+    for key, reply in replies:
+        text = json.dumps(reply)
+        cuts = [0, *(found.end() for found in _CUT.finditer(text)), len(text)]
+        indexes = [pieces.setdefault(text[start:end], len(pieces)) for start, end in pairwise(cuts)]
+        steps[key] = [index - previous for previous, index in pairwise([0, *indexes])]
+    stored = json.dumps({"pieces": list(pieces), "replies": steps}, separators=(",", ":"))
+    return b64encode(gzip.compress(stored.encode(), mtime=0)).decode()
+
+
+def _replies(card: ReadOnlyCard) -> Iterator[tuple[str, Message]]:
+    """Yield each reply with the key that `replyKey` in `card_file.js` gives its request."""
+    page = card.answer({"type": "snapshot"})
+    yield "chat", page
+    while page["hidden"]:
+        oldest = card.chat.layout[cast("int", page["hidden"])].entry.id
+        page = card.answer({"type": "earlier", "before": oldest})
+        yield f"earlier {oldest}", page
+    for position in card.panels:
+        yield f"panel {position}", card.answer({"type": "panel", "position": position})
+    yield "graph", card.answer({"part": "graph"})
+    yield from _tables(card.timeline)
+
+
+def _tables(timeline: Timeline) -> Iterator[tuple[str, Message]]:
+    past = Past(timeline)
+    stops = _stops(timeline, [seq for seq, _ in past.stops])
+    slider: Message = {"records": len(stops)}
+    if len(stops) < len(past.stops):
+        slider["caption"] = words.joined(timeline.totals, f"this file's slider stops at {len(stops):,} of them")
+    yield from _keyed("now", present_pages(timeline), slider)
+    for stop, number in enumerate(stops, 1):
+        yield from _keyed(str(stop), past.pages_at(number), {"record": stop, "records": len(stops)})
+
+
+def _keyed(stop: str, pages: Iterable[Message], slider: Message) -> Iterator[tuple[str, Message]]:
+    tables = [table | slider for table in pages]
+    yield f"table {stop} default", tables[0]
+    for table in tables:
+        yield f"table {stop} {table['page']}", table
+
+
+def _stops(timeline: Timeline, seqs: list[int]) -> list[int]:
+    """Return the numbers of the slider's records. A long run keeps evenly spaced ones, and those around takeovers."""
+    count = len(seqs)
+    if count <= EVERY_RECORD:
+        return list(range(1, count + 1))
+    half = max(EVERY_RECORD**2 // count, _FEWEST_STOPS) // 2
+    spaced = [1 + (count - 1) * index // half for index in range(half + 1)]
+    claims = [seqs.index(takeover.claim.seq) + 1 for part in timeline.tree() for takeover in part.history.takeovers]
+    offsets = sorted(range(-_AROUND_TAKEOVER, _AROUND_TAKEOVER + 1), key=abs)
+    around = [claim + offset for offset in offsets for claim in claims if 1 <= claim + offset <= count]
+    return sorted({*spaced, *around[:half]})
