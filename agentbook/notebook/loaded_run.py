@@ -31,4 +31,6 @@ class LoadedRunWidget(LiveWidget):
             reply = self._card.answer(message)
         except Exception as error:  # noqa: BLE001 - the view shows it
             reply = messages.error(request, f"{type(error).__name__}: {error}")
-        self.send({**reply, "id": request, "part": message.get("part")})
+        if "part" in message:
+            reply["part"] = str(message["part"])
+        self.send({**reply, "id": request})

@@ -12,7 +12,7 @@ from subprocess import SubprocessError
 from agentbook.base.errors import MissingExtra
 from agentbook.views import messages
 from agentbook.views.chat import display as chat_display
-from agentbook.views.chat.call_panel import Panel
+from agentbook.views.chat.call_panel import MessageCache, Panel
 from agentbook.views.chat.transcript import Transcript, chat_of
 from agentbook.views.chat.types import Ask, Box, InputStatus
 from agentbook.views.graph.run_graph import forms_of
@@ -44,9 +44,10 @@ class ReadOnlyCard:
         self.chat = replace(chat, frame=frame, box=Box())
         self.timeline = timeline
         self.panels: dict[str, Panel] = {}
+        cache = MessageCache()
         for history in timeline.history.tree():
             for call in history.calls:
-                self.panels.setdefault(call.position, Panel(call, history.calls))
+                self.panels.setdefault(call.position, Panel(call, history.calls, cache))
 
     def answer(self, message: Mapping[str, object]) -> Message:
         """Return the reply to a message of the card. The caller adds the message's ``id`` and ``part``."""

@@ -42,14 +42,32 @@ class Tab(NamedTuple):
     html: str
 
 
+class MessageCache:
+    """Renders a message once for the panels of consecutive requests, which share most of their messages."""
+
+    def __init__(self) -> None:
+        # Each entry keeps its message alive, so that no other object gets its id.
+        self._rendered: dict[tuple[int, DisplayLimits], tuple[Message, str]] = {}
+
+    def render(self, message: Message, limits: DisplayLimits) -> str:
+        if len(self._rendered) > 5 * _MESSAGES:
+            self._rendered.clear()
+        key = id(message), limits
+        if key not in self._rendered:
+            self._rendered[key] = message, _content(message, limits)
+        return self._rendered[key][1]
+
+
 class Panel:
     """The details of a call. They are rendered on demand, because they can be large.
 
     Args:
         calls: the calls of the same run, in order.
+        cache: for a caller that opens many panels.
     """
 
-    def __init__(self, call: Call, calls: Sequence[Call]) -> None:
+    def __init__(self, call: Call, calls: Sequence[Call], cache: MessageCache | None = None) -> None:
+        self._cache = cache
         self.call = call
         self._calls = calls
         self.start = call.start or call.events[-1]
@@ -133,7 +151,7 @@ class Panel:
         end = self.end
         if start.of == "model":
             request = start.call.request if start.call else None
-            yield Tab("request", "Request", _request(request, limits))
+            yield Tab("request", "Request", _request(request, limits, self._cache or MessageCache()))
             response = _outcome(end or start, limits)
             if limits is LIVE:  # a saved notebook has it in the row
                 response = model_activity.render((end or start).activity, limits.text) + response
@@ -208,7 +226,7 @@ def _outcome(end: Event, limits: DisplayLimits) -> str:
     return shown
 
 
-def _request(request: Request | None, limits: DisplayLimits) -> str:
+def _request(request: Request | None, limits: DisplayLimits, cache: MessageCache) -> str:
     if request is None:
         return note("This call's request is not in the journal.")
     shown = _model_and_tools(request, limits)
@@ -218,14 +236,14 @@ def _request(request: Request | None, limits: DisplayLimits) -> str:
     messages = request.messages
     replies = [at for at, message in enumerate(messages) if message.role == "assistant"]
     if not replies:
-        return shown + _messages(messages, "", limits)
+        return shown + _messages(messages, "", limits, cache)
     first_new = replies[-1] + 1
     if limits is LIVE:
-        earlier = _messages(messages[:first_new], "", limits)
+        earlier = _messages(messages[:first_new], "", limits, cache)
     else:
         earlier = note("They are shown in a live notebook.")
     shown += _row("", _folded(plural(first_new, "earlier message"), earlier))
-    return shown + _messages(messages[first_new:], " · new", limits)
+    return shown + _messages(messages[first_new:], " · new", limits, cache)
 
 
 def _model_and_tools(request: Request, limits: DisplayLimits) -> str:
@@ -240,12 +258,12 @@ def _model_and_tools(request: Request, limits: DisplayLimits) -> str:
     return _folded(heading, rows)
 
 
-def _messages(messages: Sequence[Message], suffix: str, limits: DisplayLimits) -> str:
+def _messages(messages: Sequence[Message], suffix: str, limits: DisplayLimits, cache: MessageCache) -> str:
     """Render the newest messages, within the limits on their number and size."""
     rows: list[str] = []
     room = _CHARACTERS
     for message in islice(reversed(messages), _MESSAGES):
-        row = _row(message.role + suffix, _content(message, limits))
+        row = _row(message.role + suffix, cache.render(message, limits))
         room -= len(row)
         if room < 0:
             break

@@ -23,7 +23,7 @@ from agentbook.views.messages import Message
 from agentbook.views.timeline import html as timeline_html
 from agentbook.views.timeline.outline import Line, outline
 from agentbook.views.timeline.rows import Mark, Row, row_of
-from agentbook.views.timeline.run_timeline import Timeline, build
+from agentbook.views.timeline.run_timeline import Timeline, TimelineBuilder
 from agentbook.views.timeline.table import CRASH, Column, Section, rows_of, sections
 from agentbook.views.untrusted_text import visible
 
@@ -62,7 +62,10 @@ def present_pages(timeline: Timeline, first: int | None = None) -> Iterator[Mess
 
 
 class Past:
-    """A copy of a run's records, from which another thread can build the table while the run continues."""
+    """A copy of a run's records, from which another thread can build the table while the run continues.
+
+    A later record continues the histories of the previous request. So read one table's pages before the next table's.
+    """
 
     def __init__(self, timeline: Timeline) -> None:
         self._run = timeline.facts.run
@@ -72,6 +75,8 @@ class Past:
         self._facts = {run: part.facts for run, part in parts.items()}
         self._records = {run: list(part.history.records.values()) for run, part in parts.items()}
         self._with_state = {run for run, part in parts.items() if part.history.state is not NO_STATE}
+        self._builders: dict[str, TimelineBuilder] = {}
+        self._seq = 0
 
     @cached_property
     def stops(self) -> list[tuple[int, str]]:
@@ -90,6 +95,9 @@ class Past:
             return
         number = min(max(number, 1), len(stops))
         seq, writer = stops[number - 1]
+        if seq < self._seq:
+            self._builders.clear()
+        self._seq = seq
         parts = {run: self._until(run, seq) for run in self._records}
         timeline = parts[self._run].adopt(parts.get)
         histories = {run: part.history for run, part in parts.items()}
@@ -121,7 +129,14 @@ class Past:
 
     def _until(self, run: str, seq: int) -> Timeline:
         facts = replace(self._facts[run], status=None, no_holder=False, silent=False, refused=())
-        return build([record for record in self._records[run] if record.seq <= seq], facts)
+        if run not in self._builders:
+            self._builders[run] = TimelineBuilder(History())
+        builder = self._builders[run]
+        for record in self._records[run][len(builder.history.records) :]:
+            if record.seq > seq:
+                break
+            builder.history.add(record)
+        return builder.build(facts)
 
 
 def _newest_position(events: Sequence[Event]) -> str | None:
