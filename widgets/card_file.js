@@ -72,6 +72,8 @@ async function showFile() {
   const main = document.querySelector("main");
   const model = new StoredReplies(await unpack(document.getElementById("replies").textContent));
   if (window.parent !== window) reportHeight();
+  // The timeline measures itself, which is impossible in a frame that is still folded away.
+  if (!window.innerWidth) await new Promise((resolve) => window.addEventListener("resize", resolve, { once: true }));
   main.replaceChildren();
   const card = new ReadOnlyCard(model, main);
   queueMicrotask(() => followAddress(card));

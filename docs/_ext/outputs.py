@@ -1,6 +1,7 @@
 """Shows the real output, such as a run's card, below each code block that follows ``<!-- show -->``.
 
 The build executes the page in a kernel, so no picture is stored, and none can be outdated.
+``<!-- show: run #timeline -->`` shows the exported file of the expression ``run`` instead, whose slider works.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from nbformat.v4 import new_code_cell, new_notebook
 from pages import WIDGET
 from sphinx.application import Sphinx
 from sphinx.util import logging
+from sphinx.util.osutil import relative_uri
 
 from agentbook import Settings
 from agentbook.jetstream.server import embedded
@@ -70,7 +72,19 @@ def to_html(bundle: dict[str, str]) -> str:
     return f"<pre>{escape(bundle['text/plain'])}</pre>"
 
 
-def execute_page(blocks: list[re.Match[str]]) -> dict[re.Match[str], str]:
+def exported_card(app: Sphinx, docname: str, client: NotebookClient, argument: str) -> str:
+    """Export a run to the site, and return a frame that shows it. `argument` is an expression and a fragment."""
+    run, _, fragment = argument.partition("#")
+    address = f"_static/runs/{docname}-{len(client.nb.cells)}.html"
+    file = Path(app.outdir, address)
+    file.parent.mkdir(parents=True, exist_ok=True)
+    execute(client, f"({run}).export({str(file)!r})")
+    file.chmod(0o644)  # an export is private, but a web server must read this one
+    source = escape(f"{relative_uri(docname, address)}#{fragment}")
+    return f'<iframe class="exported-card" title="The card of the run" src="{source}"></iframe>'
+
+
+def execute_page(app: Sphinx, docname: str, blocks: list[re.Match[str]]) -> dict[re.Match[str], str]:
     """Execute the blocks of a page in order, and return the HTML that each one displays."""
     outputs = {}
     with TemporaryDirectory() as folder, start_kernel(Path(folder)) as client:
@@ -79,6 +93,8 @@ def execute_page(blocks: list[re.Match[str]]) -> dict[re.Match[str], str]:
                 Path(folder, block["argument"]).write_text(block["code"], "utf-8")
             elif block["directive"] != "skip":
                 outputs[block] = execute(client, block["code"])
+            if block["directive"] == "show" and block["argument"]:
+                outputs[block] = exported_card(app, docname, client, block["argument"])
     return outputs
 
 
@@ -91,7 +107,7 @@ def insert_outputs(app: Sphinx, docname: str, source: list[str]) -> None:
     while blocks[-1] not in shown and blocks[-1]["language"] == "python":
         blocks.pop()
     try:
-        outputs = execute_page(blocks)
+        outputs = execute_page(app, docname, blocks)
     except CellExecutionError as error:
         log.warning("%s", error, location=docname)
         return
@@ -103,5 +119,6 @@ def insert_outputs(app: Sphinx, docname: str, source: list[str]) -> None:
 
 
 def setup(app: Sphinx) -> dict[str, bool]:
+    app.add_js_file("exported_cards.js")
     app.connect("source-read", insert_outputs)
     return {"parallel_read_safe": True}

@@ -280,6 +280,7 @@ count"""
     assert send["x"] > box["x"] + box["width"], "the nested card lacks its styles"
     cell_with(page, "book.map").locator(".ab-run").first.click()
     expect(cell_with(page, "book.map").locator(CARD)).to_contain_text("Hello.")
+    cell_with(page, "agentbook.load").get_by_role("tab", name="Timeline").click()
     expect(cell_with(page, "agentbook.load").get_by_role("slider")).to_be_visible()
     assert not faint_texts(page.locator(".agentbook-run"))
 

@@ -160,7 +160,7 @@ VIEWS = [
     ("", "second_try('approved', approved=True)", [SNAPSHOT]),
     ("CellRun", "async with book.run(NAME) as block:\n    await block.step(LINE, lambda: EVIL)\nblock", [SNAPSHOT]),
     ("_ShownRun _placeholder", "%%turn greeter --wait\n{EVIL}", [SNAPSHOT]),
-    ("LoadedRunWidget", "loaded", [SNAPSHOT, *PANELS]),
+    ("LoadedRunWidget", "loaded", [SNAPSHOT, *PANELS, *TABS]),
     ("Book DashboardWidget RunTableWidget", "book", [SNAPSHOT]),
     ("WaitingList", "book.pending()", [SNAPSHOT]),
     ("BatchWidget BatchCard", "_ = book.map(greeter, [EVIL], name=f'map-{NAME}')", []),
@@ -216,7 +216,7 @@ RICH = re.compile(r"_repr_(?!pretty_)\w+_|_ipython_display_|_display_|_mime_")
 MIME = re.compile(r"text/(html|markdown|latex)|image/svg\+xml")
 CONTROLS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 GUARD = {"tex2jax_ignore", "mathjax_ignore"}
-HTML_FIELDS = {"html", "head", "heading", "summary", "cells", "tabs", "variables"}
+HTML_FIELDS = {"html", "head", "summary", "cells", "tabs", "variables"}
 
 
 def makes_a_view(node: ast.AST) -> bool:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from itertools import count
 
+from support import widget_requests
+
 numbers = count()
 
 
@@ -32,7 +34,8 @@ def test_the_slider_of_an_exported_run_equals_that_of_the_live_one(kernel):
     table = ask(kernel, loaded, type="table", record=3)
     assert "outcome unknown" in table["html"]
     assert table["html"] == ask(kernel, live, type="table", record=3)["html"]
-    assert "pay" in ask(kernel, loaded, type="panel", position=table["position"])["title"]
+    card = loaded.removesuffix("/timeline")
+    assert "pay" in widget_requests.ask(kernel, card, type="panel", position=table["position"])["title"]
     for comm in (live, loaded):
         assert ask(kernel, comm, type="table", record="1; drop")["type"] == "error"
 

@@ -11,7 +11,10 @@ from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 import pytest
+from playwright.sync_api import expect
+from support.deadlines import DEADLINE
 from support.distributions import ROOT
+from support.jupyter_lab import chromium
 
 import agentbook
 
@@ -60,13 +63,14 @@ def test_the_reference_shows_only_the_journal_methods_that_handlers_use(pages):
     assert anchors(pages, "agentbook.Journal.") == {"model", "position", "tool"}
 
 
-def test_no_link_is_broken(pages):
+def test_no_link_is_broken(site, pages):
     broken = []
     for path, page in pages.items():
         for link in page.links:
             address = urlsplit(link)
             target = (path.parent / unquote(address.path)).resolve() if address.path else path
-            if not target.exists() or (address.fragment and unquote(address.fragment) not in pages[target].ids):
+            has_anchor = address.fragment and site / "_static/runs" not in target.parents  # a card reads its own
+            if not target.exists() or (has_anchor and unquote(address.fragment) not in pages[target].ids):
                 broken.append(f"{path.name}: {link}")
     assert broken == []
 
@@ -82,6 +86,21 @@ def test_no_link_is_broken(pages):
 def test_a_guide_shows_the_card_as_its_block_left_it(site, page, words):
     assert words not in (ROOT / f"docs/how-to/{page}.md").read_text("utf-8")
     assert words in (site / f"docs/how-to/{page}.html").read_text("utf-8")
+
+
+def test_each_answer_to_a_crash_opens_at_the_last_record_before_the_takeover(site):
+    predictions = ["outcome unknown", "runs again", "outcome unknown"]
+    with chromium() as browser:
+        page = browser.new_page()
+        page.set_default_timeout(DEADLINE * 1000)
+        page.goto((site / "docs/tutorial/predict.html").as_uri())
+        for answer, prediction in zip(page.locator("details.answer").all(), predictions, strict=True):
+            answer.get_by_text("Show the answer").click()
+            card = answer.frame_locator("iframe")
+            expect(card.locator("[aria-current]")).to_contain_text(prediction, timeout=DEADLINE * 1000)
+            assert "process 2" not in card.get_by_role("table").inner_text()
+            card.get_by_role("slider").press("ArrowRight")
+            assert card.get_by_role("slider").get_attribute("aria-valuetext").endswith("claim")
 
 
 def test_llms_txt_links_to_every_guide(site):

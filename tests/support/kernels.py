@@ -317,8 +317,8 @@ class Cell:
 
     @property
     def widget(self) -> str:
-        """The comm of the timeline that it shows; in a card, with its part."""
-        return f"{self.chat}/timeline" if self.cards else self._comm("LoadedRun")
+        """The comm of the timeline that it shows, with its part."""
+        return f"{self.chat}/timeline" if self.cards else f"{self._comm('LoadedRun')}/timeline"
 
     @property
     def batch(self) -> str:

@@ -44,7 +44,7 @@ CONVERSATION = (Answer(calls=(Call("refund", {"order": 42}),)), Answer("Order 42
 
 
 def has_untested_cells(page: str) -> bool:
-    runs_in_the_site_build = "<!-- show -->" in text(page)
+    runs_in_the_site_build = "<!-- show" in text(page)
     return bool(blocks(page, "ipython")) and not runs_in_the_site_build
 
 

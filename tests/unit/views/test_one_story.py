@@ -15,6 +15,8 @@ from support.saga_trees import Fault, lived_through, saga_tree, watched
 from support.tiers import slow
 from support.told_stories import Drawing, Told, disagreements, in_timeline
 
+from agentbook.views.timeline.slider import Past
+
 pytestmark = pytest.mark.filterwarnings("ignore::agentbook.base.notices.AgentbookWarning")
 
 STORIES = int(os.environ.get("STORIES") or 60)
@@ -99,6 +101,20 @@ def test_all_views_tell_what_happened_in_a_saga_with_sub_agents(third):
         for run, ledger in (*undisturbed.seen, *world.seen):
             wrong = list(disagreements(run)) or list(departures(run, program, ledger))
             assert not wrong, f"SEED={seed}: {wrong[0]}\n{program}\n{faults}\n\n{run.timeline}\n\n{run.chat}"
+
+
+@pytest.mark.slow
+def test_a_slider_that_moves_forward_shows_what_a_new_one_does():
+    """An exported file is built with one `Past`, and the live card makes one for each request."""
+    for seed in seeds(STORIES // 10):
+        program = saga_tree(seed)
+        _, _, places = lived_through(program)
+        _, world, _ = lived_through(program, faults_for(seed, places))
+        run, _ = world.seen[-1]
+        timeline = run.timeline
+        moving = Past(timeline)
+        for number in [*range(1, len(moving.stops) + 1), 2]:
+            assert moving.at(number) == Past(timeline).at(number), f"SEED={seed}, record {number}"
 
 
 @pytest.mark.parametrize("host", [host if host == "workflow" else slow(host) for host in HOSTS])
