@@ -213,6 +213,7 @@ def test_the_policy_blocks_injected_scripts_and_requests(book, tmp_path, browser
             fetch("https://x.test");
         }""")
         expect(page.locator("body.img-src.script-src-attr.connect-src")).to_be_attached()
+        assert page.evaluate("window.hacked") is None
 
 
 @pytest.mark.filterwarnings("ignore:.*was redacted")
@@ -237,6 +238,7 @@ def test_the_command_writes_a_file_without_secrets(book, tmp_path):
         run.export(tmp_path / "missing" / "r.html")
 
 
+@pytest.mark.timeout(300)
 def test_the_file_of_200_calls_has_under_1_mb_and_every_record(book, tmp_path, open_file):
     run = book.start(analyst(97), "Which region leads?")
     run.wait()
@@ -247,6 +249,7 @@ def test_the_file_of_200_calls_has_under_1_mb_and_every_record(book, tmp_path, o
     expect(slider).to_have_attribute("max", str(run.timeline.history.totals.records + 1))
 
 
+@pytest.mark.timeout(300)
 def test_a_long_run_keeps_all_its_calls_and_the_stops_around_a_takeover(book, tmp_path, open_file):
     @workflow()
     async def long(run, _):
