@@ -14,6 +14,7 @@ import contextlib
 import contextvars
 import io
 import linecache
+import logging
 import os
 import pickle
 import sys
@@ -314,6 +315,8 @@ def main(guard: int, folder: str) -> None:
         os.environ[name] = folder
     tempfile.tempdir = folder
     os.environ["MPLBACKEND"] = displays.BACKEND
+    # Only a slow first import logs this notice. In a result, it would make the next request differ from a recorded one.
+    logging.getLogger("matplotlib.font_manager").addFilter(lambda log: "building the font cache" not in str(log.msg))
     builtins.__dict__["display"] = displays.display
     interpreter = Interpreter(requests, replies, Path(folder), guard)
     class_names.loaders.append(interpreter.load_class)

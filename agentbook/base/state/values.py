@@ -13,7 +13,7 @@ import hashlib
 import pickle
 import re
 import zlib
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import accumulate, islice, pairwise
 from typing import Any, Literal, NamedTuple, cast
 
@@ -264,10 +264,19 @@ def outline(value: Any) -> dict[str, Any]:
     elif isinstance(value, loaded_class("numpy", "generic")) and kind.__module__ == "numpy":
         outline["text"] = _numpy_text(value)
     if outline["kind"] in ("pandas.DataFrame", "polars.DataFrame"):
-        columns = (f"{name} ({dtype})" for name, dtype in zip(value.columns, value.dtypes, strict=True))
+        columns = (f"{name} ({dtype})" for name, dtype in zip(value.columns, _column_types(value), strict=True))
         listed = ", ".join(islice(columns, _COLUMNS_TEXT))
         outline["columns"] = escape_surrogates(listed)[:_COLUMNS_TEXT]
     return outline
+
+
+def _column_types(table: Any) -> Iterator[str]:
+    """Yield each column's type. Text is ``str`` also in pandas 2, so that a recording matches in every version."""
+    for index, dtype in enumerate(map(str, table.dtypes)):
+        if dtype == "object" and set(map(type, table.iloc[:, index].dropna())) == {str}:
+            yield "str"
+        else:
+            yield dtype
 
 
 def _quoted(text: str) -> str:

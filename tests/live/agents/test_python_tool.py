@@ -190,3 +190,14 @@ def test_a_copy_of_the_tool_keeps_its_variables_which_are_not_part_of_its_code()
     assert declared.behavior == python_tool(timeout=5).behavior != declared.with_options(timeout=6).behavior
     with pytest.raises(ConfigError, match=r"write python_tool\(\{'name': …\}\)"):
         python_tool(name="Ada")
+
+
+def test_matplotlibs_notice_about_its_font_cache_is_not_a_part_of_the_result(new_book):
+    code = """
+import logging
+fonts = logging.getLogger("matplotlib.font_manager")
+fonts.warning("Matplotlib is building the font cache; this may take a moment.")
+fonts.warning("Font not found.")
+del fonts, logging
+"""
+    assert results(new_book().start(coder(code), "go")) == ["Font not found."]

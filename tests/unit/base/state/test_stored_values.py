@@ -311,3 +311,9 @@ def test_a_table_with_bins_and_its_summaries_are_data():
     assert restored(table).astype(str).equals(table.astype(str))
     pd.testing.assert_series_equal(restored(counts), counts)
     assert restored(counts.idxmax()) == pd.Interval(0, 5)
+
+
+def test_a_column_of_text_has_the_same_type_in_every_version_of_pandas():
+    table = pd.DataFrame({"name": ["Ada", None], "mixed": ["Ada", 1]})
+    for version in (table, table.astype(object)):
+        assert pack("x", version).stored.columns == "name (str), mixed (object)"
