@@ -455,7 +455,7 @@ def _outcome(call: Call) -> str:
         return _reply_text(call.output)
     if call.kind == "input":
         return _text(call.output)
-    return _json(call.output)
+    return _literal(call.output)
 
 
 def _reply_text(output: JsonValue) -> str:
@@ -479,12 +479,19 @@ def _invocation(name: str, arguments: JsonValue) -> str:
         return f"{name}()"
     if not isinstance(arguments, dict):
         return f"{name}({_json(arguments)})"
-    keywords = ", ".join(f"{key}={_json(value)}" for key, value in sorted(arguments.items()))
+    keywords = ", ".join(f"{key}={_literal(value)}" for key, value in sorted(arguments.items()))
     return f"{name}({keywords})"
 
 
 def _text(value: object) -> str:
     return value if isinstance(value, str) else _json(value)
+
+
+def _literal(value: object) -> str:
+    """Return JSON, but keep the lines of a string such as code, unless one of them would close its triple quotes."""
+    if isinstance(value, str) and "\n" in value and '\n"""' not in value:
+        return f'"""\n{value}\n"""'
+    return _json(value)
 
 
 def _json(value: object) -> str:

@@ -217,3 +217,13 @@ def test_an_approval_that_a_fork_did_not_need_is_no_difference(book):
         fork.wait(DEADLINE)
         assert agentbook.compare(run, fork).diverges_at == point
         assert agentbook.compare(fork, run).diverges_at == point
+
+
+def test_code_and_its_output_keep_their_lines(book):
+    @tool(replay="safe")
+    def echo(code: str) -> str:
+        return code
+
+    calls = [ToolCall("echo", {"code": f'unit = "kg"\nlimit = {limit}'}) for limit in (1, 2)]
+    comparison = agentbook.compare(*(ended(book, clerk(call, "Done.", tools=[echo])) for call in calls))
+    assert str(comparison).count('unit = "kg"\n    limit = {+2+}\n') == 3  # the reply, the argument and the result
