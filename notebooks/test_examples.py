@@ -51,7 +51,7 @@ def python(folder: Path, *arguments: str) -> None:
 def folder(tmp_path_factory):
     """What ``agentbook lab`` makes, after README's script has run in it."""
     folder = tmp_path_factory.mktemp("examples")
-    for source in [*HERE.glob("*.ipynb"), *HERE.glob("*.jsonl"), *HERE.glob("*.svg")]:
+    for source in [*HERE.glob("*.ipynb"), *HERE.glob("*.jsonl"), *HERE.glob("*.csv"), *HERE.glob("*.svg")]:
         shutil.copy(source, folder)
     snippets = re.findall(r"```python\n(.*?)```", (HERE.parent / "README.md").read_text("utf-8"), re.DOTALL)
     script = next(snippet for snippet in snippets if "agentbook.open()" in snippet)

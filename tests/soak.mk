@@ -184,3 +184,6 @@ pictures: setup ## Save screenshots of the card in build/pictures, and update th
 
 recording: setup ## Record the README's animation in JupyterLab.
 	$(BIN)/python -m pytest $(ARGS) tests/e2e/first_run_recording.py
+
+analyst-recording: setup ## Write the recorded replies of the tutorial's analyst again.
+	$(MODULE) support.analyst_recording

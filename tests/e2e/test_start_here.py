@@ -9,7 +9,7 @@ import sys
 
 from playwright.sync_api import expect
 from support.deadlines import DEADLINE
-from support.jupyter_lab import KERNEL, ROOT
+from support.jupyter_lab import KERNEL, ROOT, choose
 
 EXAMPLES = True
 """The lab's folder holds the example notebooks."""
@@ -115,6 +115,12 @@ def test_the_readmes_agent_is_run_steered_crashed_and_graphed(lab, open_notebook
     expect(page.cell("%graph").locator(".jp-RenderedMermaid img")).to_be_visible()
     shoot(crashed, "readme-crashed")
     shoot(page.cell("%graph"), "readme-graph")
+
+    analyst = page.chat("%%turn analyst")
+    for code in ("penguins.dropna", "measured.groupby"):
+        choose(button(analyst.locator(".ab-ask", has_text=code), "Approve"))
+    expect(analyst).to_contain_text("Yes, within each species")
+    shoot(analyst, "readme-analyst")
 
     page.restart()
     page.run_all()

@@ -36,7 +36,7 @@ def shipped(folder: str, *patterns: str) -> set[str]:
 
 WIDGETS = shipped("widgets", "*.js", "*.css", "*.html")
 NOTEBOOKS = shipped(
-    "notebooks", "*.ipynb", "*.jsonl", "*.svg", "support_agent/*.py", "support_agent/*.ipynb", "*/pytest.ini"
+    "notebooks", "*.ipynb", "*.jsonl", "*.csv", "*.svg", "support_agent/*.py", "support_agent/*.ipynb", "*/pytest.ini"
 )
 SOURCES = (".py", ".md", ".toml")
 
