@@ -39,7 +39,7 @@ def test_the_analyst_is_edited_twice_restarted_and_shared(lab, open_notebook, br
     page.restart()
     run_all(page)
     expect(card).to_contain_text("Nothing was executed")
-    expect(page.cell("second.state")).to_contain_text("Chinstrap")
+    expect(page.cell("second.state")).to_contain_text("groups")
     page.shut_down()
 
     with browser.new_page(offline=True) as shared:
