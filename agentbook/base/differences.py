@@ -6,7 +6,7 @@ Both sides are plain JSON. Redact them first: an excerpt may cut a secret in two
 from __future__ import annotations
 
 import json
-import os
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from enum import Enum
 from itertools import zip_longest
@@ -42,7 +42,7 @@ class Difference(NamedTuple):
         return "".join(keys).removeprefix(".")
 
     def __str__(self) -> str:
-        start = max(0, _common_length(_text(self.recorded), _text(self.new)) - _CONTEXT)
+        start = max(0, common_prefix_length(_text(self.recorded), _text(self.new)) - _CONTEXT)
         return f"{self.field}: {_excerpt(self.recorded, start)} → {_excerpt(self.new, start)}"
 
 
@@ -81,13 +81,14 @@ def _changed_length(difference: Difference) -> int:
     """Count the characters between the common start and the common end of two values."""
     before = _text(difference.recorded)
     after = _text(difference.new)
-    start = _common_length(before, after)
-    end = _common_length(before[start:][::-1], after[start:][::-1])
+    start = common_prefix_length(before, after)
+    end = common_prefix_length(before[start:][::-1], after[start:][::-1])
     return max(len(before), len(after)) - start - end
 
 
-def _common_length(first: str, second: str) -> int:
-    return len(os.path.commonprefix([first, second]))  # noqa: RUF071 - these are not paths
+def common_prefix_length(first: str, second: str) -> int:
+    """Return the number of leading characters that two strings share."""
+    return bisect_left(range(len(first)), True, key=lambda index: not second.startswith(first[: index + 1]))
 
 
 def _index(key: str | int) -> str:

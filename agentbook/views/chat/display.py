@@ -37,10 +37,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from html import escape
-from os.path import commonprefix
 
 from pydantic import JsonValue
 
+from agentbook.base.differences import common_prefix_length
 from agentbook.base.notices import printable
 from agentbook.views import markdown, model_activity, values, words
 from agentbook.views.card import Frame
@@ -571,7 +571,7 @@ def drafted(old: Sequence[Draft], new: Sequence[Draft]) -> list[Message]:
         if before == draft:
             continue
         shown = before.text if before is not None else ""
-        kept = commonprefix([shown, draft.text])  # noqa: RUF071 - these are not paths
+        kept = shown[: common_prefix_length(shown, draft.text)]
         # JavaScript counts UTF-16 code units.
         at = len(kept.encode("utf-16-le", "surrogatepass")) // 2
         found.append({"type": "draft", "draft": to_json(replace(draft, text=draft.text[len(kept) :])), "at": at})
