@@ -719,7 +719,9 @@ class InPydanticAI(WithModel):
         plan = self.program
 
         async def model(entries):
-            return plan.reply([(each.input, _hosted_outcome(each)) for each in entries[1:]]) or "Done."
+            return (
+                plan.reply([(each.input, _hosted_outcome(each)) for each in entries if each.kind != "user"]) or "Done."
+            )
 
         pay = HostedTool(plan.tool, _hosted_pay, once=plan.once and "pay:{given.order}", **plan.options)
         tools = [pay, HostedTool("stock", _hosted_stock, "safe")]
