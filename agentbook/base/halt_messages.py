@@ -12,6 +12,7 @@ from agentbook.base.notices import NOT_EXECUTED, NOT_STORED, known_outcome, what
 
 DETAIL = " · "
 
+_WITHOUT_MESSAGE = "\nOr continue the conversation without this message: "
 _LINES = 5
 _WIDTH = 120
 
@@ -30,9 +31,22 @@ def how_to_resume(run: str, *, in_notebook: bool) -> str:
     return f"{resume}, or rerun its script with the same run_id"
 
 
-def how_to_drop_message(run: str) -> str:
-    """Say on a line of its own how a conversation continues if its code rejects a message."""
-    return f"\nOr continue the conversation without this message: {handle_code(run)}.stop()"
+def how_to_drop_message(run: str, unread: str | None = None) -> str:
+    """Say on a line of its own how a conversation continues without a message.
+
+    Args:
+        unread: the id of a message to which no model has replied. None if the run's own code has rejected it.
+    """
+    command = "stop()" if unread is None else f"withdraw({unread!r}), then resume"
+    return f"{_WITHOUT_MESSAGE}{handle_code(run)}.{command}"
+
+
+def split_drop_advice(cause: str) -> tuple[str, str | None]:
+    """Return a cause without the line of `how_to_drop_message`, and the card's command that replaces that line."""
+    rest, found, code = cause.rpartition(_WITHOUT_MESSAGE)
+    if not found or "\n" in code:
+        return cause, None
+    return rest, "stop" if code.endswith(".stop()") else "withdraw_and_resume"
 
 
 def halt_message(run: str, cause: str) -> str:

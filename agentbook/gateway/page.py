@@ -66,6 +66,7 @@ _RIGHTS: dict[str, Right] = {
     "dismiss": "run",
     "raise": "run",
     "resume": "run",
+    "withdraw_and_resume": "run",
     "retry": "run",
     "cancel": "run",
     "approve_for_run": "run",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from playwright.sync_api import expect
+from support.jupyter_lab import choose
 
 EXAMPLES = True
 """The lab's folder holds the example notebooks."""
@@ -28,6 +29,14 @@ def test_the_analyst_is_edited_twice_restarted_and_shared(lab, open_notebook, br
     card = page.chat(TURN)
     run_all(page)
     expect(card).to_contain_text(ANSWER)
+
+    first = page.chat("%%turn analyst")
+    first.get_by_role("textbox").fill("Which penguin is the heaviest?")  # not in the recording
+    first.get_by_role("textbox").press("Enter")
+    expect(first).to_contain_text("Continue without this message")
+    shoot(first, "analyst-not-recorded")
+    choose(first.get_by_role("button", name="Continue without this message"))
+    expect(first.locator(".ab-top")).to_contain_text("finished")
 
     edit(page, "species", "island")
     expect(card).to_contain_text("It depends on the island")

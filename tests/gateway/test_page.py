@@ -46,7 +46,7 @@ def test_a_message_needs_the_right_for_what_it_does(gateway):
         assert send(reader, run.id, kind).status_code == 403
     for kind in ("resolve", "rule", "raise", "resume", "retry", "cancel", "edit_arguments", "pretend", "edit", "fork"):
         assert send(talker, run.id, kind).status_code == 403
-    for kind in ("estimate", "sample", "dismiss"):
+    for kind in ("estimate", "sample", "dismiss", "withdraw_and_resume"):
         assert send(talker, run.id, kind).status_code == 403
     assert send(gateway.http, run.id, "run_again").status_code == 422
     send(reader, run.id, "cancel", part="graph")  # a tab's message needs only the right to read, and is no command

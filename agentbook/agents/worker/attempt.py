@@ -138,7 +138,6 @@ async def _how_to_fix(turn: Turn, where: str) -> str:
     # An agent keeps the functions that it was created with, so rerunning the fixed cell alone has no effect.
     is_agent_in_cell = turn.task.snapshot.what == "agent" and where.startswith("cell [")
     again = " (also rerun the cell with `Agent(…)`)" if is_agent_in_cell else ""
-    note = "Completed calls are not repeated."
     other_way = ""
     if turn.state.may_drop_message and turn.root.run == turn.run:
         other_way = how_to_drop_message(turn.run)
@@ -146,8 +145,8 @@ async def _how_to_fix(turn: Turn, where: str) -> str:
         journal = await turn.journal()
         unread = journal.writer.fold.unread_inputs()
         if unread:
-            note = f"If the message is the cause: {handle_code(turn.run)}.withdraw({unread[-1]!r})"
-    return f"Fix the error{again}. {note}\nThen {how_to_restart(turn.root)}.{other_way}"
+            other_way = how_to_drop_message(turn.run, unread[-1])
+    return f"Fix the error{again}. Completed calls are not repeated.\nThen {how_to_restart(turn.root)}.{other_way}"
 
 
 def how_to_restart(root: RunSnapshot, ordinary: str = "") -> str:

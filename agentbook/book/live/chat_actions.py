@@ -44,9 +44,10 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
             if sent.warning:
                 raise UsageError(sent.warning)
         case "withdraw":
-            result = await operations.withdraw(book.core, run.id, _text(message, "request"))
-            if not result.ok:
-                raise UsageError(result.text)
+            await _withdraw(run, _text(message, "request"))
+        case "withdraw_and_resume":
+            await _withdraw(run, await _unread_message(run))
+            await operations.resume(book.core, run.id, remote=by is not None)
         case "answer":
             answer = await _answer(run, subject, message)
             await operations.answer(book.core, run.id, subject, answer, by=by)
@@ -124,6 +125,23 @@ async def act_on_book(book: Book, message: Mapping[str, object], by: str | None 
         case _:
             return None
     return {"type": "done", "id": str(message.get("id")), "report": str(result)}
+
+
+async def _withdraw(run: Run, request_id: str) -> None:
+    result = await operations.withdraw(run.book.core, run.id, request_id)
+    if not result.ok:
+        raise UsageError(result.text)
+
+
+async def _unread_message(run: Run) -> str:
+    """Return the id of the newest message that a halted run has placed, and to which no model has replied."""
+    connection = run.book.core.connection
+    current = await storage.require(connection, run.id)
+    fold = await storage.fold_of(connection, current.snapshot)
+    unread = fold.unread_inputs()
+    if not unread:
+        raise OperationRejected(f"Run {run.id} has no unread message. If it is still halted, resume it.", "moved_on")
+    return unread[-1]
 
 
 def _edited_arguments(message: Mapping[str, object]) -> dict[str, object]:
