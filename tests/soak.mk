@@ -12,7 +12,7 @@ list:
 .DEFAULT:
 	@echo "There is no check named '$@'. Run 'make soak' for the list."; exit 2
 
-exhaustive: setup $(NODE_MODULES) ## Both tiers, with five times the examples and seeds, and every cell of each matrix.
+exhaustive: setup $(NODE_MODULES) $(SITE_MODULES) ## Both tiers, with five times the examples and seeds, and every cell of each matrix.
 	AGENTBOOK_EXHAUSTIVE=1 $(PYTEST) --hypothesis-profile random --timeout 900 $(ARGS)
 
 random-examples: setup ## Run the property tests of both tiers with random examples.

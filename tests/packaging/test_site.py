@@ -1,22 +1,35 @@
-"""The documentation site builds without warnings, covers the public API and has no broken link."""
+"""The documentation site builds without warnings, covers the public API, has no broken link, and grades a fence."""
 
 from __future__ import annotations
 
+import inspect
 import json
 import re
 import subprocess
 import sys
+import threading
+from functools import partial
 from html.parser import HTMLParser
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 import pytest
+from playwright.sync_api import expect
+from support.deadlines import DEADLINE
 from support.distributions import ROOT
+from support.jupyter_lab import chromium
+from support.prerequisites import require_site_modules
+from unit.crashlab.tutorial import fence_solutions
 
 import agentbook
+from agentbook.crashlab.tutorial import fence
 
 # The build executes the guides, so it is slow. test_site_sources.py has the checks that need no build.
 pytestmark = [pytest.mark.timeout(900)]
+expect.set_options(timeout=DEADLINE * 1000)
+
+FENCE = "docs/tutorial/build-a-fence.html"
 
 
 class Page(HTMLParser):
@@ -37,6 +50,7 @@ class Page(HTMLParser):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
+    require_site_modules()
     folder = tmp_path_factory.mktemp("site").resolve() / "html"
     options = ["--conf-dir", "docs", "--doctree-dir", folder.parent / "doctrees", "--fail-on-warning", "--quiet"]
     subprocess.run([sys.executable, "-m", "sphinx", *options, ".", folder], cwd=ROOT, check=True)
@@ -111,3 +125,128 @@ def test_the_search_ranks_the_page_for_a_term_first(site, term, page):
     assert [index["docnames"][number] for number, _, is_main in index["indexentries"][term] if is_main] == [
         f"docs/{page}"
     ]
+
+
+@pytest.fixture(scope="module")
+def site_url(site):
+    """The site's address, which has a path, as on GitHub Pages."""
+    handler = partial(SimpleHTTPRequestHandler, directory=site.parent)
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever).start()
+        yield f"http://127.0.0.1:{server.server_port}/{site.name}/"
+        server.shutdown()
+
+
+@pytest.fixture
+def tab(site, site_url):
+    """A browser's tab, in which neither a page nor its worker may request anything from outside the site."""
+    requested = []
+    with chromium() as browser:
+        tab = browser.new_page(base_url=site_url, reduced_motion="reduce")
+        tab.set_default_timeout(DEADLINE * 1000)
+        tab.context.on("request", lambda request: requested.append(request.url))
+        yield tab
+    assert [url for url in requested if not url.startswith((site_url, site.as_uri()))] == []
+
+
+class FenceLevel:
+    def __init__(self, tab, number):
+        self.box = tab.locator(f'.fence-level[data-level="{number}"]')
+        self.editor = self.box.get_by_role("textbox")
+
+    def write(self, source):
+        self.editor.press("ControlOrMeta+a")
+        self.box.page.keyboard.insert_text(source)
+
+    def button(self, name):
+        return self.box.get_by_role("button", name=name, exact=True)
+
+    def check(self, source=None):
+        """Check the code, and return the text of the result."""
+        if source is not None:
+            self.write(source)
+        self.editor.press("Shift+Enter")
+        self.button("Check").wait_for()
+        return self.box.locator("> [aria-live]").inner_text()
+
+
+def solution(number, work):
+    """Return a reference solution as a reader would enter it."""
+    helper = inspect.getsource(fence_solutions.share_of)
+    signature_and_body = inspect.getsource(work).partition(f"def {work.__name__}")[2]
+    return f"import random\nMEMORY = {{}}\n{helper}\ndef level{number}{signature_and_body}"
+
+
+def test_each_starter_of_the_fence_page_gets_the_counterexample_of_the_notebook(tab):
+    tab.goto(FENCE)
+    for grade in fence.grade(ROOT / "notebooks/13_build_a_fence.ipynb"):
+        level = FenceLevel(tab, grade.level)
+        assert "FAILED: ada is paid twice" in level.check()
+        diagram = level.box.get_by_role("img")
+        expect(diagram).not_to_have_js_property("naturalWidth", 0)
+        assert diagram.get_attribute("alt") == repr(grade).partition("The shortest schedule:\n")[2]
+
+
+def test_the_fence_page_gives_each_reference_solution_its_verdict(tab):
+    tab.goto(FENCE)
+    for number, verdict, work in fence_solutions.CASES:
+        source = solution(number, work)
+        namespace = {"UNKNOWN": fence.UNKNOWN, "Rejected": fence.Rejected}
+        exec(source, namespace)
+        grade = fence.check(number, namespace[f"level{number}"])
+        # The line at which a loop is stopped depends on the version of Python.
+        summary = repr(grade).splitlines()[0].partition(" around line")[0]
+        shown = FenceLevel(tab, number).check(source)
+        assert summary in shown, work.__name__
+        assert ("PASSED" in shown) == (verdict == "pass"), work.__name__
+
+
+def test_the_fence_page_explains_broken_code_and_recovers(tab):
+    tab.goto(FENCE)
+    level = FenceLevel(tab, 1)
+    assert "syntax error in line 2" in level.check("def level1(log, bank):\n    return 1 1")
+    assert "must be named level1" in level.check("def other(): pass")
+    assert "endless loop around line 1" in level.check("while True: pass")
+    level.write("import itertools\nsum(itertools.count())")  # the grader cannot interrupt a loop in C
+    level.button("Check").click()
+    level.button("Stop").click()
+    expect(level.box).to_contain_text("Stopped.")
+    assert "Your code has stopped Python" in level.check("import os\nos._exit(1)")
+    assert "PASSED" in level.check(solution(1, fence_solutions.level1))
+
+
+def test_the_fence_page_shows_prints_and_errors_as_text(tab):
+    tab.goto(FENCE)
+    level = FenceLevel(tab, 1)
+    source = "def level1(log, bank):\n    print('<hr>', log.append('<hr>'))\n    raise ValueError('<hr>')"
+    assert "ValueError in line 3: <hr>" in level.check(source)
+    assert level.box.locator(".fence-printed").inner_text() == "Worker A starts, and prints:\n<hr> 1"
+    assert level.box.locator("hr").count() == 0
+
+
+def test_the_fence_page_keeps_code_across_a_reload_and_can_undo_a_reset(tab):
+    tab.goto(FENCE)
+    level = FenceLevel(tab, 2)
+    level.write("mine = 1")
+    tab.reload()
+    assert level.editor.inner_text() == "mine = 1"
+    level.editor.focus()
+    for key in ("Escape", "Tab", "Tab", "Enter"):  # past Check, to Reset
+        tab.keyboard.press(key)
+    expect(level.editor).to_contain_text("def level2")
+    tab.keyboard.press("ControlOrMeta+z")
+    expect(level.editor).to_have_text("mine = 1")
+
+
+def test_the_fence_page_tries_a_failed_download_again(tab):
+    tab.context.route("**/*.wasm", lambda route: route.abort())
+    tab.goto(FENCE)
+    level = FenceLevel(tab, 1)
+    assert "Python did not load" in level.check()
+    tab.context.unroute("**/*.wasm")
+    assert "paid twice" in level.check()
+
+
+def test_the_fence_page_says_how_to_serve_it_when_opened_as_a_file(tab, site):
+    tab.goto((site / FENCE).as_uri())
+    assert "python3 -m http.server" in FenceLevel(tab, 1).check()
