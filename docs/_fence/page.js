@@ -19,6 +19,8 @@ class Level {
     this.starter = this.part("editor").textContent;
     this.editor = this.createEditor();
     this.part("editor").replaceChildren(this.editor.dom);
+    // Sphinx would take "/" as its shortcut for the search.
+    this.part("editor").onkeydown = (event) => event.stopPropagation();
     this.part("check").onclick = (event) => this.checkOrStop(event);
     this.part("reset").onclick = () => this.reset();
     this.part("bar").hidden = false;

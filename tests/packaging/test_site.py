@@ -227,15 +227,16 @@ def test_the_fence_page_shows_prints_and_errors_as_text(tab):
 def test_the_fence_page_keeps_code_across_a_reload_and_can_undo_a_reset(tab):
     tab.goto(FENCE)
     level = FenceLevel(tab, 2)
-    level.write("mine = 1")
+    level.editor.press("ControlOrMeta+a")
+    tab.keyboard.type("half = 1 / 2")  # the slash is also a shortcut of the site
     tab.reload()
-    assert level.editor.inner_text() == "mine = 1"
+    assert level.editor.inner_text() == "half = 1 / 2"
     level.editor.focus()
     for key in ("Escape", "Tab", "Tab", "Enter"):  # past Check, to Reset
         tab.keyboard.press(key)
     expect(level.editor).to_contain_text("def level2")
     tab.keyboard.press("ControlOrMeta+z")
-    expect(level.editor).to_have_text("mine = 1")
+    expect(level.editor).to_have_text("half = 1 / 2")
 
 
 def test_the_fence_page_tries_a_failed_download_again(tab):
