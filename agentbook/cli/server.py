@@ -147,13 +147,26 @@ def _count_offline(settings: Settings) -> dict[str, int]:
 
 def doctor(folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
     """Check the machine, the folder, the server, its streams and the runs. Exit 1 if a check fails."""
-    checks = asyncio.run(jetstream_doctor.doctor(settings_for(folder), url_for(folder, url), more=examine_runs))
+    settings = settings_for(folder)
+    checks = asyncio.run(jetstream_doctor.doctor(settings, url_for(folder, url), more=examine_runs))
+    is_stopped = any(check.name == "supervisor" and check.verdict == "warn" for check in checks)
+    if is_stopped and EmbeddedFolder(settings.dir).holds_book():
+        checks = _check_offline(settings)
     if json:
         as_json(checks)
     else:
         _say_checks(checks)
     if any(check.verdict == "fail" for check in checks):
         raise typer.Exit(BAD_NEWS)
+
+
+def _check_offline(settings: Settings) -> list[jetstream_doctor.Check]:
+    """Start a book's server only for the checks: a stopped server is no problem if every run has ended."""
+    try:
+        return asyncio.run(jetstream_doctor.doctor(settings, start=True, more=examine_runs))
+    finally:
+        with suppress(UsageError):  # another process has opened the book meanwhile
+            embedded.down(settings)
 
 
 def _say_checks(checks: list[jetstream_doctor.Check]) -> None:

@@ -144,7 +144,7 @@ async def _embedded(settings: Settings, more: Examine | None) -> list[Check]:
     running = embedded.examine(settings)
     if running is None:
         advice = "start your script, notebook or worker, or run `agentbook up` to check the runs as well"
-        return [Check("supervisor", "warn", "not running, so no run can make progress", advice)]
+        return [Check("supervisor", "warn", "not running, so no run was checked", advice)]
     status, target = running
     used = len(status.leases)
     leases = "lease" if used == 1 else "leases"

@@ -48,11 +48,12 @@ async def count_runs(connection: Connection) -> dict[str, int]:
 
 async def examine_runs(connection: Connection, seconds: float = 4.0) -> list[Check]:
     """Check a book's processes and unfinished runs, for at most `seconds`. No run is changed."""
-    checks = await _processes(connection)
+    checks: list[Check] = []
     blocked: defaultdict[_Finding, dict[str, None]] = defaultdict(dict)
     unreadable: dict[str, JournalError] = {}
     try:
         async with asyncio.timeout(seconds):
+            checks += await _processes(connection)
             for run in await unfinished_runs(connection, unreadable):
                 if not run.shown.ended and run.parent is None:
                     findings = [_finding(run, reason) for reason in await why_stuck(connection, run)]
@@ -86,7 +87,9 @@ async def _processes(connection: Connection) -> list[Check]:
         return [
             Check("runs", "warn", found, "upgrade all processes to one version: older versions may not read newer data")
         ]
-    if not versions and not await connection.fetching(HISTORY, DURABLE):
+    if versions or await connection.fetching(HISTORY, DURABLE):
+        return []
+    if await unfinished_runs(connection):
         return [Check("runs", "warn", "no run can make progress, because no process has the book open", _START)]
     return []
 

@@ -152,6 +152,22 @@ def test_doctor_exit_code_reflects_its_checks(cli):
     assert "✗" in broken
 
 
+@pytest.mark.parametrize("is_finished", [True, False])
+def test_doctor_warns_of_a_closed_book_only_if_a_run_is_unfinished(folder, is_finished):
+    @workflow()
+    async def nap(run, seconds):
+        await run.sleep("nap", seconds)
+
+    with agentbook.open(settings=folder.settings) as book:
+        run = book.start(nap, 0 if is_finished else NEVER)
+        wait_until(lambda: run.status == ("completed" if is_finished else "waiting"))
+    folder("down")
+    report = folder("doctor")
+    assert ("no run is blocked" in report) == is_finished
+    assert ("no run can make progress" in report) != is_finished
+    assert embedded.status(folder.settings) is None
+
+
 def test_only_up_makes_a_book_in_a_folder_that_has_none(tmp_path):
     cli = Cli(Settings(dir=tmp_path / "typo", durability="process", server_grace=0.2))
     for command in (["runs"], ["show", "r"], ["pending"], ["prune", "--older-than", "1d"]):
