@@ -12,6 +12,8 @@ import asyncio
 import base64
 import copyreg
 import io
+import linecache
+import marshal
 import pickle
 import sqlite3
 import ssl
@@ -19,6 +21,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextvars import Context, ContextVar
+from types import CodeType
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -99,6 +102,19 @@ def _without_loops(cache: WeakKeyDictionary[Any, Any]) -> object:
     return WeakKeyDictionary, (kept,)
 
 
+def _reduce_code(code: CodeType) -> object:
+    """Send a cell's source with its code. The child has no file to read, and fingerprints are made from the source."""
+    return _restore_code, (marshal.dumps(code), linecache.getlines(code.co_filename))
+
+
+def _restore_code(serialized: bytes, lines: list[str]) -> CodeType:
+    code = marshal.loads(serialized)  # noqa: S302 - from the parent's pipe
+    if lines:
+        # With None as the modification time, linecache never checks this entry against a file.
+        linecache.cache[code.co_filename] = (sum(map(len, lines)), None, lines, code.co_filename)
+    return code
+
+
 def _reduce_variable(variable: ContextVar[object]) -> object:
     try:
         options = {"default": Context().run(variable.get)}
@@ -161,6 +177,7 @@ _REDUCERS: dict[str, Callable[[Any], object]] = {
     "asyncio.AbstractEventLoop": lambda _: (_closed_loop, ()),
     "asyncio.Lock": _new_instance,
     "asyncio.Semaphore": lambda semaphore: (type(semaphore), (semaphore._value,)),
+    "builtins.code": _reduce_code,
     "google.AiohttpClientSession": _not_yet_set,
     "httpcore.AsyncConnectionPool": _without_connections,
     "httpcore.ConnectionPool": _without_connections,

@@ -336,7 +336,7 @@ def portable(runnable: Runnable | ForeignAgent | str) -> dict[str, str]:
             raise ConfigError(f"Invalid import path {runnable!r}: expected module:name, or the agent itself.")
         return {"place": runnable}
     runnable = check_startable(runnable)
-    # fingerprint it here, where cell sources are available, so that the child claims with the same digest
+    # Fingerprint it here, because a copy can differ: a local class loses its qualified name.
     _ = runnable.code
     return {"value": pickled(runnable, runnable.name)}
 

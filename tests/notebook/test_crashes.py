@@ -68,6 +68,36 @@ def test_a_fault_waits_for_an_approval_and_the_childs_agent_counts_as_unchanged(
     assert "has changed" not in kernel.value("str(run.chat)")
 
 
+DELEGATORS = """
+from agentbook import crashlab, sub_agent, workflow
+
+@tool(replay="unsafe")
+def post() -> str:
+    return "sent"
+
+def new_courier():
+    return Agent("courier", model=ScriptedModel([ToolCall("post", {}), "done"]), tools=[post])
+
+script = ScriptedModel([ToolCall("courier", {"input": "Post it."}), "done"])
+declares = Agent("declares", model=script, tools=[sub_agent("courier", "Posts.", new_courier())])
+
+@workflow()
+async def creates(run, text):
+    return await run.agent("courier", new_courier(), text)
+"""
+
+
+@pytest.mark.parametrize("parent", ["declares", "creates"])
+def test_a_sub_agent_of_a_cell_counts_as_unchanged_after_a_crash(kernel, parent):
+    output(kernel.execute(DELEGATORS))
+    child = f"crashlab.holder({parent}, start={parent!r}, input='Post it.', fault='after_result:post')"
+    assert kernel.value(f"{child}.wait(DEADLINE)") == "-9"
+    output(kernel.execute(f"run = book.start({parent}, 'Post it.', run_id={parent!r})\nrun.wait()"))
+    timeline = kernel.value("run.timeline")
+    assert "post() [unsafe]" in timeline
+    assert "has changed" not in timeline
+
+
 def test_a_stalled_holder_is_fenced_and_writes_nothing_when_it_wakes(kernel):
     output(kernel.execute("%crash inside_tool:pay --stall"))
     begun = output(kernel.execute("%%turn holder --run asleep --wait\nasleep"))

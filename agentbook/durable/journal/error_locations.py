@@ -124,7 +124,9 @@ def _place(frame: re.Match[str]) -> str:
     if cell is None:
         # Accept both path separators, because the journal may come from another operating system.
         return f"{PureWindowsPath(frame['file']).name}:{frame['line']}"
-    return f"cell [{cell['number'] or '?'}], line {frame['line']}"
+    if cell["number"] is None:  # only the cell's own kernel knows it
+        return f"line {frame['line']}"
+    return f"cell [{cell['number']}], line {frame['line']}"
 
 
 @functools.lru_cache(maxsize=1024)

@@ -28,7 +28,7 @@ def test_innermost_user_frame_is_chosen_over_library_frames() -> None:
 @pytest.mark.parametrize(
     ("file", "place"),
     [
-        ("/tmp/ipykernel_123/4567.py", "cell [?], line 3, in answer: no()"),
+        ("/tmp/ipykernel_123/4567.py", "line 3, in answer: no()"),
         ("<ipython-input-4-0a1b>", "cell [4], line 3, in answer: no()"),
         ("<dynamic-code>", "line 3, in answer: no()"),
         ("billing.ipynb, cell 2", "billing.ipynb, cell 2:3, in answer: no()"),
