@@ -43,7 +43,7 @@ def _cells(record: Any) -> list[str]:
     return [
         str(record.record),
         f"{record.at:%H:%M:%S}" if record.at else "",
-        visible(record.position or "", 30),
+        visible(record.position, 30) if record.position else "",
         record.kind,
         visible(record.name, 30) if record.name else "",
         "" if record.ms is None else words.duration(record.ms),

@@ -225,7 +225,7 @@ def test_journal_is_a_table_of_the_records(done):
     assert done.value("len(records) == len(book.get('done').journal())") == "True"
     shown = done.execute("records").result
     assert shown["text/html"].count("<th ") == 8
-    assert not [text for text in shown.values() if "NaN" in text or "NA>" in text]
+    assert not [text for text in shown.values() if "NaN" in text or "NA>" in text or "(empty)" in text]
 
 
 def test_resume_of_a_run_that_ended_shows_it(done):
