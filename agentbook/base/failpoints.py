@@ -55,7 +55,7 @@ WAIT_FAILPOINTS: dict[str, str] = {
 }
 
 INPUT_FAILPOINTS: dict[str, str] = {
-    "after_input_claim": "an input is claimed, its record is not stored",
+    "after_input_reserved": "an input is reserved, its record is not stored",
     "after_input_placed": "the input's record is stored, the input is not marked as placed",
 }
 

@@ -29,10 +29,10 @@ def placed(run):
     ("failpoint", "nth", "proof"),
     [
         ("after_claim", 1, lambda kinds, states: kinds[-1] == "claim" and states == ["queued"] * 3),
-        ("after_input_claim", 2, lambda kinds, states: states == ["placed", "claimed", "queued"]),
+        ("after_input_reserved", 2, lambda kinds, states: states == ["placed", "reserved", "queued"]),
         (
             "after_input_placed", 2,
-            lambda kinds, states: kinds[-2:] == ["input.placed"] * 2 and states == ["placed", "claimed", "queued"],
+            lambda kinds, states: kinds[-2:] == ["input.placed"] * 2 and states == ["placed", "reserved", "queued"],
         ),
         ("after_commit", 1, lambda kinds, states: kinds[-1] == "commit" and states == ["placed"] * 3),
     ],

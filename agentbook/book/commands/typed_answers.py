@@ -56,7 +56,7 @@ class Input:
         mode: ``steer``, ``follow_up``, ``answer``, or ``early`` for an answer that is kept for its question.
         content: the message.
         by: the sender; None for the run's owner.
-        state: ``queued``, ``claimed``, ``placed``, ``done``, ``withdrawn``, ``unanswered`` (the run ended before or
+        state: ``queued``, ``reserved``, ``placed``, ``done``, ``withdrawn``, ``unanswered`` (the run ended before or
             during the turn that read it), ``closed`` (its question timed out) or ``refused`` (an invalid early answer).
         iteration: the turn that read it, or None.
         position: the position in that turn of the call that read it, or None.

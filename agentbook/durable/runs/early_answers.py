@@ -3,10 +3,10 @@
 An early answer is a queued input that names its question. `deliver` copies it to the question's own answer, where it
 competes for one write with other answers and the timeout:
 
-    queued ── claimed for one question ── placed, or queued again if that question was settled first
+    queued ── reserved for one question ── placed, or queued again if that question was settled first
 
 The asker records its question and then delivers. The sender stores its input and then delivers, so at least one of them
-sees both. The engine also delivers after each `queued` and `claimed`, in case one of them crashes.
+sees both. The engine also delivers after each `queued` and `reserved`, in case one of them crashes.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from agentbook.jetstream.client.connection import Connection
 async def deliver(connection: Connection, run: str, step: str, question: Question) -> None:
     """Answer an open question with its oldest valid early answer, and refuse invalid ones that precede it."""
     while oldest := await _oldest_unread(connection, run, question):
-        if oldest.state == "claimed":
+        if oldest.state == "reserved":
             await _hand_over(connection, oldest)
             continue
         is_late = question.until is not None and question.until < oldest.at
@@ -34,7 +34,7 @@ async def deliver(connection: Connection, run: str, step: str, question: Questio
         if fault:
             await inputs.move(connection, oldest, state="refused", refusal=fault)
         else:
-            await inputs.move(connection, oldest, state="claimed", link=f"{inputs.ANSWER}{question.id}")
+            await inputs.move(connection, oldest, state="reserved", link=f"{inputs.ANSWER}{question.id}")
 
 
 async def _oldest_unread(connection: Connection, run: str, question: Question) -> StoredInput | None:
@@ -49,7 +49,7 @@ async def deliver_if_asked(connection: Connection, early: StoredInput) -> None:
     current = await storage.load(connection, early.run)
     if current is None or current.snapshot.ended or early.question is None:
         return
-    if early.state == "claimed":
+    if early.state == "reserved":
         await _hand_over(connection, early)
     if current.snapshot.driver == "cell" and not early.question.startswith(f"{early.run}~"):
         return  # the cell delivers while it waits: its journal does not say which questions it has given up
@@ -60,10 +60,10 @@ async def deliver_if_asked(connection: Connection, early: StoredInput) -> None:
             await deliver(connection, early.run, early.step, question)
 
 
-async def _hand_over(connection: Connection, claimed: StoredInput) -> None:
-    """Store a claimed input as its question's answer. Any process may do this, any number of times."""
-    copy = {"request_id": claimed.link, "link": claimed.request_id, "question": None, "first": None}
-    answer = claimed.model_copy(update={**copy, "mode": "answer", "state": "queued"})
+async def _hand_over(connection: Connection, reserved: StoredInput) -> None:
+    """Store a reserved input as its question's answer. Any process may do this, any number of times."""
+    copy = {"request_id": reserved.link, "link": reserved.request_id, "question": None, "first": None}
+    answer = reserved.model_copy(update={**copy, "mode": "answer", "state": "queued"})
     first, _ = await inputs.create(connection, answer)
-    state = "placed" if first.link == claimed.request_id else "queued"
-    await inputs.move(connection, claimed, state=state)
+    state = "placed" if first.link == reserved.request_id else "queued"
+    await inputs.move(connection, reserved, state=state)

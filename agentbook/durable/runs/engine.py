@@ -162,7 +162,7 @@ class Engine:
                 now = await self._connection.read_clock()
                 await self.reconciler.look(now, await ages.old_enough(now))
             except SERVER_ERRORS as error:
-                log.warning("The reconciler hit a server error and will retry: %s", error)
+                log.warning("The periodic repair hit a server error and will retry: %s", error)
             await self._sleep(self._reconcile_every)
 
     async def _sleep(self, seconds: float) -> None:

@@ -3,10 +3,10 @@
 The journal record `input.placed` is authoritative. The input's own state tracks its progress and changes by
 compare-and-swap, so only one of several competing holders or withdrawals wins:
 
-    queued ── claimed ── (record appended) ── placed ── (commit) ── done
+    queued ── reserved ── (record appended) ── placed ── (commit) ── done
 
 An input never gets two records. The engine marks a commit's inputs as `done` before the next dispatch, so an input that
-is `queued` or `claimed` can have a record only in the current turn. The fold contains all of that turn's records: if
+is `queued` or `reserved` can have a record only in the current turn. The fold contains all of that turn's records: if
 another holder had written one after our claim, we would be fenced and our record would be rejected.
 """
 
@@ -64,7 +64,7 @@ from agentbook.jetstream.client.refusals import Stored
 from agentbook.jetstream.client.streams import INPUTS
 
 Mode = Literal["steer", "follow_up", "answer", "early"]
-State = Literal["queued", "claimed", "placed", "done", "withdrawn", "unanswered", "closed", "refused"]
+State = Literal["queued", "reserved", "placed", "done", "withdrawn", "unanswered", "closed", "refused"]
 
 SETTLED: frozenset[str] = frozenset({"done", "withdrawn", "unanswered", "closed", "refused"})
 """The terminal states of an input. Such an input is kept for seven days, during which its id is deduplicated."""
@@ -104,7 +104,7 @@ class StoredInput(BaseModel):
             ``answer`` answers a question, and ``early`` is kept for the question with the name `question`.
         content: the serialized content, or a reference to it if it is large.
         by: the sender, or None for the run's owner. Content from any other sender is untrusted.
-        state: ``queued``; ``claimed`` by a holder; ``placed`` in the conversation; ``done`` once that turn is
+        state: ``queued``; ``reserved`` by a holder; ``placed`` in the conversation; ``done`` once that turn is
             committed; ``withdrawn``; ``unanswered`` if the run ended before reading it or during the turn that read it;
             ``closed`` if the question timed out; or ``refused`` by its question, for the reason `refusal`.
         link: for an early answer, the request id of its copy; for that copy, the id of the early answer.
@@ -145,7 +145,7 @@ class StoredInput(BaseModel):
 
     @property
     def unread(self) -> bool:
-        return self.state in ("queued", "claimed")
+        return self.state in ("queued", "reserved")
 
     def encode(self) -> bytes:
         return self.model_dump_json(exclude={"seq"}, exclude_none=True).encode()
@@ -305,7 +305,7 @@ async def listed(connection: Connection, run: str, step: str, *, rare: bool = Fa
 async def unread(connection: Connection, run: str, step: str) -> list[StoredInput]:
     """Return the inputs that are not placed yet, in submission order. Raises as `listed` does.
 
-    Claimed inputs are included, because the holder that claimed them may be fenced.
+    Reserved inputs are included, because the holder that reserved them may be fenced.
     """
     empty = empty_queues(connection).runs()
     if run in empty:
@@ -515,7 +515,7 @@ class Placement:
             raise ConfigError(f"Invalid mode {mode!r}: expected one of {', '.join(MODES)}.")
         fold = self._writer.fold
         attempt = self._writer.place.attempt
-        # Without the lock, one call would mistake another's claimed input for that of a dead holder.
+        # Without the lock, one call would mistake another's reserved input for that of a dead holder.
         async with self._lock:
             # A cancelled call may have placed an input without returning it.
             await self._writer.decide_pending()
@@ -581,19 +581,19 @@ class Placement:
         return unrecorded
 
     async def _place(self, current: StoredInput, position: int, before: str | None) -> InputPlaced | None:
-        """Claim and record one input. Return None if it was withdrawn first.
+        """Reserve and record one input. Return None if it was withdrawn first.
 
-        Claim and withdrawal both leave `queued` by compare-and-swap, so only one succeeds.
+        Reservation and withdrawal both leave `queued` by compare-and-swap, so only one succeeds.
         """
         if current.state == "queued":
-            claimed = await move(self._connection, current, state="claimed")
-            if claimed is None:
-                # A fenced holder may have claimed the input. It can never record it, so we take it over.
-                claimed = await get(self._connection, current.run, current.step, current.request_id)
-                if claimed is None or claimed.state != "claimed":
+            reserved = await move(self._connection, current, state="reserved")
+            if reserved is None:
+                # A fenced holder may have reserved the input. It can never record it, so we take it over.
+                reserved = await get(self._connection, current.run, current.step, current.request_id)
+                if reserved is None or reserved.state != "reserved":
                     return None  # withdrawn, or settled because the run ended
-            current = claimed
-            failpoint("after_input_claim", self._writer.place.iteration, current.request_id)
+            current = reserved
+            failpoint("after_input_reserved", self._writer.place.iteration, current.request_id)
         placed = InputPlaced(
             request_id=current.request_id,
             mode=current.mode,

@@ -1,4 +1,4 @@
-"""The reconciler finishes work that a crash left incomplete (internals/runs.md, Dead letters and the reconciler).
+"""The periodic repair finishes what a crash left incomplete (internals/runs.md, Dead letters and the periodic repair).
 
 About once a minute, each engine checks all unfinished runs for the effects of crashed processes and lost messages. It
 then sweeps a limited number of finished runs, and purges the expired ones (`retention.py`). Every repair is idempotent.
@@ -111,12 +111,12 @@ class Reconciler:
         except SERVER_ERRORS:
             raise
         except Exception as error:  # noqa: BLE001 - one run that cannot be helped must not keep the others waiting
-            log.warning("Cannot reconcile run %s: %s", stored.run, error)
+            log.warning("Cannot repair run %s: %s", stored.run, error)
 
     async def _reconcile(self, stored: Entry, now: datetime, old_enough: float = math.inf) -> None:
         run = stored.snapshot
         if run is None:
-            log.warning("Cannot reconcile run %s: %s", stored.run, stored.error)
+            log.warning("Cannot repair run %s: %s", stored.run, stored.error)
             return
         age = _seconds_since(stored.time, now)
         expired = stored.seq <= old_enough and is_expired(run, age, self.retention)

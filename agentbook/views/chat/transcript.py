@@ -69,7 +69,7 @@ _ROWS = ("model", "tool", "step", "sleep")
 
 SIGNS = {
     "queued": "⋯",
-    "claimed": "⋯",
+    "reserved": "⋯",
     "placed": "✓",
     "done": "✓",
     "withdrawn": "⊘",

@@ -27,7 +27,7 @@ _AT = {
     "engine": ("after_save", "after_timers", "after_wake"),
     "worker": (
         "before_claim", "after_append", "after_append", "after_append", "inside_tool", "inside_step", "inside_undo",
-        "after_pause", "after_pause_event", "after_commit", "after_save", "after_event", "after_input_claim",
+        "after_pause", "after_pause_event", "after_commit", "after_save", "after_event", "after_input_reserved",
     ),
 }  # fmt: skip
 

@@ -144,7 +144,7 @@ KILLS = {
     "before_claim": ("done", 1, None),
     "after_claim": ("done", 1, None),
     "after_save": ("done", 1, None),
-    "after_input_claim": ("done", 1, None),
+    "after_input_reserved": ("done", 1, None),
     "after_input_placed": ("done", 1, None),
     "inside_model": ("done", 1, "request 1"),
     "after_model": ("done", 1, None),

@@ -108,7 +108,7 @@ def test_senders_that_race_the_questions_and_each_other_lose_and_repeat_nothing(
     assert [sorted(run.wait()) for run in runs] == [list(range(6))] * 3
 
 
-@pytest.mark.parametrize(("state", "link"), [("queued", None), ("claimed", "answer:go")])
+@pytest.mark.parametrize(("state", "link"), [("queued", None), ("reserved", "answer:go")])
 def test_the_engine_delivers_for_a_sender_that_crashed(book, state, link):
     run = started(book, 0)
     left = inputs.StoredInput(

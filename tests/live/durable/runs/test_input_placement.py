@@ -148,10 +148,10 @@ async def test_input_of_an_earlier_turn_is_not_placed_again(talk):
 @pytest.mark.parametrize(
     ("failpoint", "nth", "left"),
     [
-        ("after_input_claim", 1, ["claimed", "queued", "queued"]),
-        ("after_input_claim", 2, ["placed", "claimed", "queued"]),
-        ("after_input_placed", 1, ["claimed", "queued", "queued"]),
-        ("after_input_placed", 3, ["placed", "placed", "claimed"]),
+        ("after_input_reserved", 1, ["reserved", "queued", "queued"]),
+        ("after_input_reserved", 2, ["placed", "reserved", "queued"]),
+        ("after_input_placed", 1, ["reserved", "queued", "queued"]),
+        ("after_input_placed", 3, ["placed", "placed", "reserved"]),
     ],
 )
 async def test_successor_finishes_an_interrupted_placement(talk, failpoint, nth, left, attempt):
@@ -179,14 +179,14 @@ async def test_replay_marks_its_recorded_inputs_as_placed(talk):
 
 
 async def test_concurrent_calls_place_each_input_once(talk):
-    """A second call starts while the first is between its claim and its record."""
+    """A second call starts while the first is between its reservation and its record."""
     names = [f"m{number}" for number in range(10)]
     await talk.says(*names)
     journal, placement = await talk.holder()
     others = []
 
     def begin_another(reached):
-        if reached.name == "after_input_claim":
+        if reached.name == "after_input_reserved":
             others.append(asyncio.create_task(placement.place("steer", journal.position)))
 
     failpoints.set_hook(begin_another)
@@ -201,18 +201,18 @@ async def test_concurrent_calls_place_each_input_once(talk):
     assert sorted(await talk.recorded()) == names
 
 
-async def test_input_claimed_by_a_fenced_holder_is_placed_by_its_successor(talk):
+async def test_input_reserved_by_a_fenced_holder_is_placed_by_its_successor(talk):
     _, fenced = await talk.holder()
     journal, placement = await talk.holder()
     await talk.says("a")
     assert isinstance(await outcome(fenced.place("steer", 0)), Fenced)
-    assert await talk.states() == {"a": "claimed"}
+    assert await talk.states() == {"a": "reserved"}
     assert ids(await placement.place("steer", journal.position)) == ["a"]
     assert await talk.recorded() == ["a"]
 
 
-async def test_input_claimed_by_a_fenced_holder_counts_as_unread(talk):
-    """The claim follows the successor's last read. A wait that missed the input would never end."""
+async def test_input_reserved_by_a_fenced_holder_counts_as_unread(talk):
+    """The reservation follows the successor's last read. A wait that missed the input would never end."""
     _, fenced = await talk.holder()
     await talk.holder()
     await talk.says("a")
@@ -221,7 +221,7 @@ async def test_input_claimed_by_a_fenced_holder_counts_as_unread(talk):
 
 
 @pytest.mark.rule("messages-are-read-once")
-async def test_input_withdrawn_between_read_and_claim_is_not_placed(talk, monkeypatch):
+async def test_input_withdrawn_between_read_and_reservation_is_not_placed(talk, monkeypatch):
     await talk.says("a", "b")
     journal, placement = await talk.holder()
     listing = inputs.listed
@@ -237,18 +237,18 @@ async def test_input_withdrawn_between_read_and_claim_is_not_placed(talk, monkey
 
 
 @pytest.mark.rule("messages-are-read-once")
-async def test_input_claimed_by_a_fenced_holder_between_read_and_claim_is_placed(talk, monkeypatch):
-    """The fenced holder claims the next input and cannot record it, so the successor must place it."""
+async def test_input_reserved_by_a_fenced_holder_between_read_and_reservation_is_placed(talk, monkeypatch):
+    """The fenced holder reserves the next input and cannot record it, so the successor must place it."""
     await talk.says("a", "b")
     journal, placement = await talk.holder()
     listing = inputs.listed
 
-    async def then_claimed(*arguments, **options):
+    async def then_reserved(*arguments, **options):
         found = await listing(*arguments, **options)
-        await inputs.move(talk.connection, found[0], state="claimed")
+        await inputs.move(talk.connection, found[0], state="reserved")
         return found
 
-    monkeypatch.setattr("agentbook.durable.runs.inputs.listed", then_claimed)
+    monkeypatch.setattr("agentbook.durable.runs.inputs.listed", then_reserved)
     assert ids(await placement.place("steer", journal.position)) == ["a", "b"]
     assert await talk.recorded() == ["a", "b"]
     assert await talk.states() == {"a": "placed", "b": "placed"}
@@ -276,7 +276,7 @@ async def test_state_change_with_a_lost_ack_is_recognized(talk, monkeypatch):
 
 @pytest.mark.parametrize("nth", range(6))
 async def test_cancelled_placement_happens_once(talk, monkeypatch, nth):
-    """Cancel the handler after each write: the claim, record and state change of each of two inputs."""
+    """Cancel the handler after each write: the reservation, record and state change of each of two inputs."""
     await talk.says("a", "b")
     journal, placement = await talk.holder()
     cut, written = asyncio.Event(), []

@@ -119,7 +119,7 @@ def test_input_has_a_defined_outcome_in_every_run_state(book):
     listener = Listener()
     running = book.start(listener.agent, "hi", run_id="running")
     starting = running.steer("at once", request_id="a")
-    assert starting.state in ("queued", "claimed", "placed")
+    assert starting.state in ("queued", "reserved", "placed")
     waiting = book.start(waits, run_id="waiting")
     wait_until(lambda: waiting.status == "waiting")
     waiting.steer("wake up")

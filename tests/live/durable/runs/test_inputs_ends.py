@@ -154,13 +154,13 @@ def test_settling_is_safe_against_concurrent_settling_withdrawal_and_submission(
 
 
 def test_settling_continues_from_a_concurrent_state_change(book):
-    """A holder that has not seen the end of its run claims the input between the read and the update."""
+    """A holder that has not seen the end of its run reserves the input between the read and the update."""
     run = book.start(waits, run_id="r")
     wait_until(lambda: run.status == "waiting")
 
     async def late():
         seen, _ = await submit(book, "r", "a", mode="answer")
-        await inputs.move(book.core.connection, seen, state="claimed")
+        await inputs.move(book.core.connection, seen, state="reserved")
         return await inputs.settle_one(book.core.connection, seen)
 
     assert book.core.service.call(late).state == "unanswered"
@@ -185,25 +185,25 @@ def test_submission_settles_itself_if_the_run_has_just_ended(book, monkeypatch):
     assert [each.state for each in run.inputs()] == ["unanswered"]
 
 
-def test_input_claimed_by_a_fenced_holder_wakes_a_run_that_starts_to_wait(book):
+def test_input_reserved_by_a_fenced_holder_wakes_a_run_that_starts_to_wait(book):
     run = book.start(waits, run_id="r")
     wait_until(lambda: run.status == "waiting")
 
-    async def claimed_by_a_fenced_holder():
-        """Store only the claimed state, because the engine's consumer may never see the queued one."""
+    async def reserved_by_a_fenced_holder():
+        """Store only the reserved state, because the engine's consumer may never see the queued one."""
         given = inputs.StoredInput(
             run="r",
             step="main",
             request_id="a",
             mode="steer",
             content="a",
-            state="claimed",
+            state="reserved",
             first=1,
             at="2026-01-01T00:00:00.000Z",
         )
         await book.core.connection.publish(book.core.connection.names.input("r", "main", "a"), given.encode())
 
-    book.core.service.call(claimed_by_a_fenced_holder)
+    book.core.service.call(reserved_by_a_fenced_holder)
     assert run.wait() == ["a"]
 
 

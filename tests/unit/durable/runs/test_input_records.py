@@ -63,7 +63,7 @@ def test_malformed_input_is_rejected_with_its_sequence(data):
 
 
 def test_settled_and_unread_states():
-    every = ("queued", "claimed", "placed", "done", "withdrawn", "unanswered", "closed")
+    every = ("queued", "reserved", "placed", "done", "withdrawn", "unanswered", "closed")
     inputs = [StoredInput.decode(stored(state=state), 1) for state in every]
     assert [each.settled for each in inputs] == [False, False, False, True, True, True, True]
     assert [each.unread for each in inputs] == [True, True, False, False, False, False, False]
