@@ -19,7 +19,7 @@ SCALARS = [
     np.float64(1.5), np.float64("nan"), np.float64(-0.0), np.float32(0.1), np.float16(2), np.int8(-3), np.int64(2**62),
     np.uint64(2**64 - 1), np.bool_(True), np.complex64(1 - 2j), np.complex128(complex(0, float("inf"))),
     np.str_("ü\x00"), np.bytes_(b"a\x00b"), np.datetime64("2024-01-01T00:00:00.000000001"), np.datetime64("2024-01"),
-    np.datetime64("NaT"), np.timedelta64(3, "D"), np.timedelta64("NaT"),
+    np.datetime64("NaT", "s"), np.timedelta64(3, "D"), np.timedelta64("NaT", "D"),
 ]  # fmt: skip
 
 
