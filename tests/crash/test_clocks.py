@@ -155,7 +155,7 @@ def test_a_book_that_is_opened_after_a_suspend_learns_of_it_from_a_late_timer(pl
             wait_until(lambda: book.core.service.call(book.core.connection.count, "SLEEP_TIMERS", timers))
         set_clock(server.pid, suspend)
         with agentbook.open(server.target.url, settings=place.settings) as book:
-            book.core.service.call(book.core.engine.reconciler.look, book.core.connection.clock.now())
+            book.core.service.call(book.core.engine.repair.look, book.core.connection.clock.now())
             book.start(naps, 1).wait(DEADLINE)
 
 
@@ -177,7 +177,7 @@ def test_sleeps_end_in_time_after_a_suspend(place, suspend):
 def test_a_jump_of_the_servers_clock_purges_nothing_and_a_month_of_days_does(place, at_first, then):
     async def new_engine_looks(book):
         now = await book.core.connection.read_clock()
-        await book.core.engine.reconciler.look(
+        await book.core.engine.repair.look(
             now, await Ages(book.core.connection, book.settings.retention).old_enough(now)
         )
 

@@ -1,7 +1,7 @@
 """The engine: applies events to run snapshots and performs the resulting effects.
 
 Any number of engines share three streams: events from holders, fired timers, and inputs. Each engine also runs a
-reconciler periodically.
+periodic repair.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from agentbook.durable.runs.dispatching import ensure
 from agentbook.durable.runs.events import StepEvent, event_of
 from agentbook.durable.runs.events import decode as decode_event
 from agentbook.durable.runs.inputs import EARLY, StoredInput, is_over, settle_late, waking_input
-from agentbook.durable.runs.periodic_repair import Reconciler
+from agentbook.durable.runs.periodic_repair import PeriodicRepair
 from agentbook.durable.runs.retention import Ages
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.storage import Versioned, store, unaccepted_event
@@ -59,7 +59,7 @@ class Engine:
     Attributes:
         counts: messages by outcome: ``accepted``, ``again``, ``lost`` (a compare-and-swap conflict), ``refused``,
             ``dead``, and ``dropped.`` followed by the reason.
-        reconciler: finishes work that crashed processes left incomplete. It has its own counts.
+        repair: finishes work that crashed processes left incomplete. It has its own counts.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class Engine:
         self._consumers: list[Consumer] = []
         self._cache = RunCache[str, Versioned](_CACHE_SIZE)
         self.counts: Counter[str] = Counter()
-        self.reconciler = Reconciler(connection, self._handle, settings.retention, Counter())
+        self.repair = PeriodicRepair(connection, self._handle, settings.retention, Counter())
         if self._legacy:
             log.warning(
                 "legacy_step_events is on: an event without identity is accepted, and a duplicate of it can advance "
@@ -154,19 +154,19 @@ class Engine:
     async def _reconcile(self) -> None:
         if not waker_of(self._connection).durable:
             await arm_all(self._connection)
-        ages = Ages(self._connection, self.reconciler.retention)
+        ages = Ages(self._connection, self.repair.retention)
         # Add jitter, in case many engines start together.
         await self._sleep(random.uniform(0.5, 1.0) * self._reconcile_every)  # noqa: S311 - no secret
         while not self._stopping.is_set():
             try:
                 now = await self._connection.read_clock()
-                await self.reconciler.look(now, await ages.old_enough(now))
+                await self.repair.look(now, await ages.old_enough(now))
             except SERVER_ERRORS as error:
                 log.warning("The periodic repair hit a server error and will retry: %s", error)
             await self._sleep(self._reconcile_every)
 
     async def _sleep(self, seconds: float) -> None:
-        """Sleep between reconciler passes. Time in system suspend counts, because timers are overdue after it."""
+        """Sleep between periodic repairs. Time in system suspend counts, because timers are overdue after it."""
         clock = self._connection.server_clock
         until = clock.now() + timedelta(seconds=seconds)
         waits = [nap(self._stopping, seconds), clock.wait_until(until)]

@@ -47,7 +47,7 @@ Happened = Callable[[StepEvent | Wake], Awaitable[None]]
 
 
 @dataclass(slots=True)
-class Reconciler:
+class PeriodicRepair:
     """Repairs the runs of a book.
 
     Attributes:

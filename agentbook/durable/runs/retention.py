@@ -1,7 +1,8 @@
 """Retention: decide when a run has expired, and purge all of its data.
 
 An ended run is kept for a while, so that its result can be read and its id is not reused. It is then purged to free
-disk space. The reconciler calls `is_expired` on each run. The user can `purge` one run or `prune` all old ones.
+disk space. The periodic repair calls `is_expired` on each run.
+The user can `purge` one run or `prune` all old ones.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 _RETRY_SECONDS = 0.5
 
 _SOON = 150.0
-"""Timers due within this many seconds (two reconciler passes) also fire locally, in case the server is late."""
+"""Timers due within this many seconds (two periodic repairs) also fire locally, in case the server is late."""
 
 
 class Waker(Protocol):

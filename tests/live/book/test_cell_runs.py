@@ -25,7 +25,7 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.durable.journal.records import Claim, StepError, StepValue
-from agentbook.durable.runs.periodic_repair import Reconciler
+from agentbook.durable.runs.periodic_repair import PeriodicRepair
 from agentbook.jetstream.client.streams import TASKS
 
 pytestmark = [pytest.mark.anyio]
@@ -480,7 +480,7 @@ async def test_no_worker_advances_a_run_that_a_cell_released(book, steps):
 
     async def look():
         seen = []
-        reconciler = Reconciler(book.core.connection, seen.append, 3600, book.core.engine.counts)
+        reconciler = PeriodicRepair(book.core.connection, seen.append, 3600, book.core.engine.counts)
         await reconciler.look(datetime(2100, 1, 1, tzinfo=UTC))
         return seen
 

@@ -94,7 +94,7 @@ def test_a_lost_dispatch_is_repaired_in_the_first_pass(unaudited, monkeypatch, s
     unstarted = {"run": "lost", "status": "running", "final": None, "step": StepSnapshot()}
     lost = book.core.snapshot_of("original").model_copy(update=unstarted)
     book.core.service.call(storage.create, book.core.connection, lost)
-    reconciler = book.core.engine.reconciler
+    reconciler = book.core.engine.repair
     book.core.service.call(reconciler.look, datetime.now(UTC) + timedelta(seconds=100))
     assert reconciler.counts["wedged"] == 1
     assert book.get("lost").wait() == 1

@@ -92,7 +92,7 @@ def halt_of(run):
 
 def repair(book):
     """Make a pass of the periodic repair, for which all halts are old enough."""
-    book.core.service.call(replace(book.core.engine.reconciler, settled=-NEVER).look, datetime.now(UTC))
+    book.core.service.call(replace(book.core.engine.repair, settled=-NEVER).look, datetime.now(UTC))
 
 
 def states(book):

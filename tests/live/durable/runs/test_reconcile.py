@@ -21,7 +21,7 @@ from agentbook.durable.runs.dispatching import ensure
 from agentbook.durable.runs.engine import Engine
 from agentbook.durable.runs.events import StepEvent
 from agentbook.durable.runs.idempotent_start import start
-from agentbook.durable.runs.periodic_repair import Reconciler
+from agentbook.durable.runs.periodic_repair import PeriodicRepair
 from agentbook.durable.runs.retention import purge
 from agentbook.durable.runs.run_index import Entry
 from agentbook.durable.runs.snapshots import Final, StepSnapshot
@@ -42,7 +42,7 @@ def text(instant):
 
 def a_reconciler(connection, retention=3600.0, happened=None):
     engine = Engine(connection, connection.settings)
-    return Reconciler(connection, happened or engine._advance, retention, Counter())
+    return PeriodicRepair(connection, happened or engine._advance, retention, Counter())
 
 
 async def tasks(connection):
@@ -245,7 +245,7 @@ async def test_lost_timeout_does_not_interrupt_a_turn_that_ended_in_time(connect
     await connection.purge(TIMERS, connection.names.subject(">"))
     await Holder(connection, "r").commit("continue")
     engine = Engine(connection, connection.settings)
-    await engine.reconciler.look(soon(0))
+    await engine.repair.look(soon(0))
     step = (await storage.load(connection, "r")).snapshot.step
     assert (step.status, step.iteration, step.turns) == ("running", 1, 1)
 
@@ -258,10 +258,10 @@ async def test_limit_reached_during_a_halt_prevents_resuming(connection):
     await holder.claim()
     await engine._advance(await holder.publish(await holder.pause("halt", cause="charge may have happened")))
     await connection.purge(TIMERS, connection.names.subject(">"))  # the timer fired during the halt and had no effect
-    await engine.reconciler.look(soon(0))
+    await engine.repair.look(soon(0))
     assert (await storage.load(connection, "r")).snapshot.status == "halted"
     await control.resume(connection, "r")
-    await engine.reconciler.look(soon(0))
+    await engine.repair.look(soon(0))
     step = (await storage.load(connection, "r")).snapshot.step
     assert (step.status, step.over.bound) == ("halted", "max_duration")
 
@@ -282,12 +282,12 @@ async def test_engine_reconciles_periodically_by_the_server_clock(connection):
     assert before < await connection.read_clock() < soon(1)
     assert await storage.create(connection, a_run())
     engine = Engine(connection, connection.settings, reconcile_every=0.2)
-    engine.reconciler.settled = 0.5
+    engine.repair.settled = 0.5
     running = asyncio.create_task(engine.run())
     assert (await newest_task(connection, "r")).dispatch == 1
     await engine.stop()
     await running
-    assert engine.reconciler.counts == Counter(wedged=1)
+    assert engine.repair.counts == Counter(wedged=1)
 
 
 async def test_engine_purges_a_run_only_after_observing_the_retention(connection):
@@ -296,7 +296,7 @@ async def test_engine_purges_a_run_only_after_observing_the_retention(connection
     await storage.save(connection, finish(current.snapshot, by_a_late_clock), current.seq)
     engine = Engine(connection, replace(connection.settings, retention=0.5), reconcile_every=0.05)
     running, earliest = asyncio.create_task(engine.run()), soon(0.5)
-    await asyncio.to_thread(wait_until, lambda: engine.reconciler.counts["purged"])
+    await asyncio.to_thread(wait_until, lambda: engine.repair.counts["purged"])
     purged = soon(0)
     await engine.stop()
     await running
@@ -351,7 +351,7 @@ def test_resolution_with_a_lost_event_resumes_its_run(book, monkeypatch):
     with pytest.raises(RuntimeError):
         run.resolve(halted.value.halt.subject, value="receipt")
     assert run.status == "halted"
-    look = book.core.engine.reconciler
+    look = book.core.engine.repair
     book.core.service.call(look.look, soon(30))
     assert run.status == "halted", "whoever resolved it may be at it"
     book.core.service.call(look.look, soon(100))
@@ -369,8 +369,8 @@ def test_unresolved_halted_run_is_skipped(book):
     run = book.start(Agent("payer", model=ScriptedModel([ToolCall("charge"), "done"]), tools=[charge]), run_id="r")
     with pytest.raises(RunHalted):
         run.wait()
-    book.core.service.call(book.core.engine.reconciler.look, soon(1000))
-    assert (run.status, book.core.engine.reconciler.counts) == ("halted", Counter())
+    book.core.service.call(book.core.engine.repair.look, soon(1000))
+    assert (run.status, book.core.engine.repair.counts) == ("halted", Counter())
 
 
 def test_run_sleeping_past_the_retention_keeps_its_journal_and_input(new_book):
@@ -392,7 +392,7 @@ def test_run_sleeping_past_the_retention_keeps_its_journal_and_input(new_book):
     wait_until(lambda: run.status == "waiting")
     ended = book.start(Agent("done", model=ScriptedModel(["done"])), 1, run_id="ended")
     ended.wait()
-    book.core.service.call(book.core.engine.reconciler.look, soon(5))
+    book.core.service.call(book.core.engine.repair.look, soon(5))
     assert ended.status == "purged", "nothing was past its retention"
     run.follow_up("wake up")
     assert run.wait() == [1, ["before the sleep"]]

@@ -140,7 +140,7 @@ def test_run_age_uses_the_server_clock(book, days):
     run.wait()
     clock.advance(timedelta(days=90))
     assert book.prune(timedelta(days=30)) == []
-    book.core.service.call(book.core.engine.reconciler.look, book.core.connection.server_clock.now())
+    book.core.service.call(book.core.engine.repair.look, book.core.connection.server_clock.now())
     assert run.status == "completed"
     assert book.prune(0) == ["r"]
 
