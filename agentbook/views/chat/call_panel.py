@@ -222,7 +222,7 @@ def _outcome(end: Event, limits: DisplayLimits) -> str:
         shown = note(f"Not run: {source}") + shown
     displayed = "".join(values.render(value, limits) for value in end.shown)
     if displayed:
-        shown += note("Displayed, and not sent to a model") + displayed
+        shown += note("Displayed by the call") + displayed
     return shown
 
 
