@@ -195,8 +195,12 @@ def _declare_parameters(command: Callable[..., None], parameters: Collection[ins
 
 
 def refuse_no_book(settings: Settings) -> None:
-    if not EmbeddedFolder(settings.dir).holds_book():
-        raise UsageError(
-            f"No book found in {settings.dir.absolute()}. Change to the folder of your notebook or script, or pass "
-            "--dir. A book is created by the first run, or by `agentbook up`."
-        )
+    if EmbeddedFolder(settings.dir).holds_book():
+        return
+    folder = settings.dir.absolute()
+    nearby = sorted(folder.parent.glob("*/.agentbook"))
+    example = f" (such as {nearby[0].parent})" if nearby else ""
+    raise UsageError(
+        f"No book found in {folder}. Change to the folder of your notebook or script{example}, or pass "
+        "--dir. A book is created by the first run, or by `agentbook up`."
+    )

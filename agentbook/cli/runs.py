@@ -39,6 +39,7 @@ from agentbook.book.listings import DEFAULT_LIMIT
 from agentbook.book.live.call_log import showing_calls
 from agentbook.book.reading.export import load
 from agentbook.book.run import execute, next_steps
+from agentbook.book.tries import newest_try
 from agentbook.cli.output import (
     BAD_NEWS,
     AsJson,
@@ -293,6 +294,10 @@ def export(
 ) -> None:
     """Write a run and its sub-agents to one file."""
     say(f"Exported run {run.id} to {run.export(file)}.")
+    core = run.book.core
+    newest = core.service.call(newest_try, core.connection, run.id)
+    if newest != run.id:
+        say(f"Its cell has a newer try: {newest}")
 
 
 def table(found: list[RunInfo], width: int | None, now: datetime) -> list[str]:

@@ -238,6 +238,42 @@ def test_the_command_writes_a_file_without_secrets(book, tmp_path):
         run.export(tmp_path / "missing" / "r.html")
 
 
+def test_an_export_does_not_overwrite_another_kind_of_file(book, tmp_path):
+    run = book.start(Agent("greeter", model=ScriptedModel(["Hello."])), "Hi.")
+    run.wait()
+    table = tmp_path / "sales.csv"
+    table.write_text("region")
+    with pytest.raises(agentbook.UsageError, match=r"sales\.html.*sales\.jsonl"):
+        run.export(table)
+    assert table.read_text() == "region"
+
+
+def test_the_command_names_a_newer_try_and_a_book_in_a_subfolder(book, tmp_path):
+    agent = Agent("greeter", model=ScriptedModel(["Hello."]))
+    first = book.start(agent, "Hi.", cell="greeting")
+    first.wait()
+    second = book.start(agent, "Good morning.", cell="greeting")
+    second.wait()
+    command = ["export", first.id, tmp_path / "r.html"]
+    assert second.id in run_agentbook(*command, env=environment(book.settings)).stdout
+
+    (tmp_path / "lessons").mkdir()
+    (tmp_path / "lessons/.agentbook").symlink_to(book.settings.dir)
+    refused = run_agentbook(*command, "--dir", tmp_path / ".agentbook", env=environment(book.settings))
+    assert "lessons" in refused.stderr
+
+
+def test_a_conversation_opens_at_its_first_message(book, tmp_path, open_file):
+    run = book.start(Agent("talker", model=ScriptedModel(["First.\n\n" + "Then.\n\n" * 5, "More.\n\n" * 60])), "Talk.", conversation=True)
+    run.wait()
+    run.follow_up("Continue.")
+    run.wait()
+    page = open_file(run.export(tmp_path / "r.html"))
+    page.get_by_text("More.", exact=True).last.wait_for()
+    page.wait_for_function("document.querySelector('.ab-live-card').style.getPropertyValue('--ab-newest')")
+    expect(page.get_by_text("First.", exact=True)).to_be_in_viewport()
+
+
 @pytest.mark.timeout(300)
 def test_the_file_of_200_calls_has_under_1_mb_and_every_record(book, tmp_path, open_file):
     run = book.start(analyst(97), "Which region leads?")

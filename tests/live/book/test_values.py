@@ -483,7 +483,7 @@ def test_a_forged_export_runs_no_validator(book, tmp_path):
     def forged(run):
         run.wait(DEADLINE)
         value = {"$type": "pydantic", "class": f"{__name__}:Watched", "dumped": {"number": 1}}
-        file = run.export(tmp_path / run.id)
+        file = run.export(tmp_path / f"{run.id}.jsonl")
         file.write_text(file.read_text().replace('"placeholder"', json.dumps(value)))
         return agentbook.load(file)
 
