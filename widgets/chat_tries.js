@@ -24,7 +24,7 @@ export class Tries {
 
     const onclick = () => this.showComparison(this.comparison.hidden);
     this.compare = make("button", { type: "button", "aria-expanded": "false", onclick }, "Compare");
-    const region = { class: "ab-compared", role: "group", "aria-label": "Comparison", tabindex: 0, hidden: true };
+    const region = { class: "ab-compared", role: "group", "aria-label": "Comparison", hidden: true };
     this.comparison = make("div", region);
     this.newest = this.link("Show the newest", "show_newest");
     this.fork = this.link("Show the fork", "show_fork");

@@ -186,3 +186,32 @@ for number in range(12):
     press(board, "Cancel all 12")
     press(board, "Cancel all 12 permanently?")
     expect(board.locator(".ab-ask")).to_have_count(0)
+
+
+REPORTER = """
+async def report(request):
+    if request.messages[-1].role != "tool":
+        return ToolCall("rain", {"month": "May"})
+    days = [f"| {day} | {request.messages[-1].output} |" for day in range(1, 16)]
+    return "\\n".join(["## Rain", "| Day | Report |", "|---|---|", *days])
+
+reporter = Agent("reporter", model=report, tools=[rain])
+"""
+
+
+def test_a_long_comparison_is_shown_in_full_and_leaves_room_for_the_chat(open_cells, shoot):
+    page = open_cells(ANALYST, REPORTER, "%%turn reporter --wait\nCheck May")
+    page.page.set_viewport_size({"width": 1300, "height": 3000})
+    page.run_all()
+    page.await_all()
+    page.edit("the tool to fix", "inches", "mm")
+    page.run_all()
+    card = page.chat("%%turn")
+    expect(card.locator(".ab-agent")).to_contain_text("30 mm")
+
+    press(card, "Compare with try 1")
+
+    expect(card.locator(".ab-compared ins")).to_contain_text(["mm"])
+    for box in (card.locator(".ab-compared"), card.locator(".ab-log"), card):
+        assert box.evaluate("box => box.scrollHeight - box.clientHeight") <= 1
+    shoot(card, "edit-loop-long-comparison")
