@@ -1,4 +1,4 @@
-"""Groups the calls of a conversation by the notebook cell whose message they answer."""
+"""Groups the calls of a conversation by the message that they answer."""
 
 from __future__ import annotations
 
@@ -11,12 +11,29 @@ Exchanges = dict[str, list[Call]]
 """Calls in order, by the request id of a cell's follow-up, which is the first of them, or by `OPENING`."""
 
 
+def is_follow_up(call: Call) -> bool:
+    return call.kind == "input" and call.name == "follow_up" and call.parent is None
+
+
+def by_answer(calls: Iterable[Call]) -> list[list[Call]]:
+    """Split calls at the follow-ups, from a cell or not. Those that the model reads together stay together."""
+    exchanges: list[list[Call]] = [[]]
+    has_reply = False
+    for call in calls:
+        if has_reply and is_follow_up(call):
+            exchanges.append([])
+            has_reply = False
+        if call.kind == "model" and call.parent is None:
+            has_reply = True
+        exchanges[-1].append(call)
+    return exchanges
+
+
 def by_message(calls: Iterable[Call]) -> Exchanges:
     exchanges: Exchanges = {OPENING: []}
     message = OPENING
     for call in calls:
-        is_follow_up = call.kind == "input" and call.name == "follow_up" and call.parent is None
-        if is_follow_up and call.key.startswith(CELL_REQUEST):
+        if is_follow_up(call) and call.key.startswith(CELL_REQUEST):
             message = call.key
         exchanges.setdefault(message, []).append(call)
     return exchanges

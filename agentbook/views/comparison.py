@@ -110,6 +110,7 @@ class SideBySide:
         calls: all calls of both runs, aligned.
         result: the output of each run, or the reason why it has none.
         totals: the status, tokens, cost and duration of each run.
+        omitted: a sentence about the further messages of one run, which the other attributes leave out.
     """
 
     names: tuple[str, str]
@@ -118,11 +119,18 @@ class SideBySide:
     calls: Sequence[Pair]
     result: Pair
     totals: tuple[str, str]
+    omitted: str = ""
+
+    @property
+    def full_summary(self) -> str:
+        return f"{self.summary} {self.omitted}".rstrip()
 
     def text(self) -> str:
         sides = zip("-+", self.names, self.totals, strict=True)
         lines = [f"{sign} {visible(name)}: {totals}" for sign, name, totals in sides]
         lines += [*_lines(self.result), "", self._caption()]
+        if self.omitted:
+            lines.append(self.omitted)
         lines += [f"{visible(pair.label)}: {_marked(pair, in_text, removed=True, added=True)}" for pair in self.setup]
         for folded, pairs in self._groups():
             if folded:
@@ -135,6 +143,8 @@ class SideBySide:
     def html(self) -> str:
         """Render a self-contained fragment without scripts. All text from the runs is escaped."""
         shown = self._answers() + f'<div class="ab-setup"><b>{escape(self._caption())}</b></div>'
+        if self.omitted:
+            shown += f'<div class="ab-setup">{escape(self.omitted)}</div>'
         for pair in self.setup:
             change = _marked(pair, in_html, removed=True, added=True)
             shown += f'<div class="ab-setup"><div class="ab-dim">{escape(visible(pair.label))}</div>{change}</div>'
@@ -157,11 +167,11 @@ class SideBySide:
         return _row(*sides)
 
     def _before_answers(self) -> list[Pair]:
-        """Return the calls without the final replies, which `result` shows."""
+        """Return the calls without the final replies that differ, which `result` shows."""
         pairs = list(self.calls)
         for side in ("left", "right"):
             last = max((at for at, pair in enumerate(pairs) if getattr(pair, side) is not None), default=None)
-            if last is None or pairs[last].label != "model":
+            if last is None or pairs[last].label != "model" or pairs[last].same:
                 continue
             if getattr(pairs[last], side) == getattr(self.result, side):
                 pairs[last] = replace(pairs[last], **{side: None})
@@ -169,8 +179,9 @@ class SideBySide:
 
     def _caption(self) -> str:
         """Return the summary, unless it would only quote the answers again."""
-        if not self.result.same and all(pair.same for pair in self._before_answers()):
-            return "The runs make the same calls, but their results differ."
+        calls_differ = not all(pair.same for pair in self.calls)
+        if calls_differ and not self.result.same and all(pair.same for pair in self._before_answers()):
+            return "The runs make the same calls until the final reply, which differs."
         return self.summary
 
     def _groups(self) -> Iterator[tuple[str, Sequence[Pair]]]:

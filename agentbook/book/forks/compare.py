@@ -21,8 +21,9 @@ from agentbook.book.run import Run, as_loaded
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.status_words import word_of
 from agentbook.history.calls import Call
-from agentbook.history.exchanges import by_message
+from agentbook.history.exchanges import by_answer, by_message, is_follow_up
 from agentbook.history.totals import paid_usage
+from agentbook.models.messages import FINAL_ANSWER
 from agentbook.models.plain_values import MAX_CELLS, of_stored
 from agentbook.views import tables, words
 from agentbook.views.comparison import Pair, SideBySide, aligned, word_diff
@@ -58,19 +59,33 @@ class _Outline:
     """
 
     id: str
-    status: str
-    word: str
+    snapshot: RunSnapshot
     setup: dict[str, dict[str, str]]
     calls: list[Call]
     output: object
     result: str
-    tokens: float | None
-    cost: float | None
     seconds: float
 
     @property
+    def status(self) -> str:
+        return self.snapshot.status
+
+    @property
+    def count(self) -> int:
+        """The number of model calls, tool calls and steps."""
+        return sum(call.kind not in words.NOT_CALLS for call in self.calls)
+
+    @property
+    def tokens(self) -> float | None:
+        return read_usage(paid_usage(self.calls)).tokens
+
+    @property
+    def cost(self) -> float | None:
+        return read_usage(paid_usage(self.calls)).cost
+
+    @property
     def totals(self) -> str:
-        parts = [self.word, words.plural(len(self.calls), "call")]
+        parts = [word_of(self.snapshot), words.plural(self.count, "call")]
         if self.tokens is not None:
             has_copied_replies = any(call.source and call.kind == "model" for call in self.calls)
             unit = "new tokens" if has_copied_replies else "tokens"
@@ -84,7 +99,7 @@ class Comparison:
     """The result of `compare`. It displays as a table in a notebook, and as text with ``print``.
 
     Attributes:
-        summary: One sentence that names the first difference. With more than two runs, one line for each further run.
+        summary: One line that names the first difference. With more than two runs, one line for each further run.
         diverges_at: The position of the first call that differs in the second run, as `Run.fork` takes it for the first
             run. None if the runs make the same calls, or if the second only adds calls at the end.
     """
@@ -94,7 +109,7 @@ class Comparison:
         compared = [_side_by_side(runs[0], other) for other in runs[1:]]
         self._views = [view for view, _ in compared]
         self._points = [point for _, point in compared]
-        self.summary: str = "\n".join(view.summary for view in self._views)
+        self.summary: str = "\n".join(view.full_summary for view in self._views)
         self.diverges_at: str | None = self._points[0]
 
     def __repr__(self) -> str:
@@ -120,9 +135,9 @@ class Comparison:
             import pandas as pd
         except ImportError:
             raise MissingExtra("comparison.to_frame()", "notebook") from None
-        summaries = [None, *(view.summary for view in self._views)]
+        summaries = [None, *(view.full_summary for view in self._views)]
         rows = [
-            (run.id, run.status, run.output, len(run.calls), run.tokens, run.cost, run.seconds, point, summary)
+            (run.id, run.status, run.output, run.count, run.tokens, run.cost, run.seconds, point, summary)
             for run, point, summary in zip(self._runs, [None, *self._points], summaries, strict=True)
         ]
         columns = ["run", "status", "output", "calls", "tokens", "cost", "seconds", "diverges_at", "summary"]
@@ -130,7 +145,7 @@ class Comparison:
         return pd.DataFrame(rows, columns=columns, dtype=object).astype(types).set_index("run")
 
     def _table(self) -> tuple[Sequence[str], tables.Rows]:
-        summaries = ["", *(view.summary for view in self._views)]
+        summaries = ["", *(view.full_summary for view in self._views)]
         rows = [
             (visible(run.id), sentence(run.result, 60), run.totals, summary)
             for run, summary in zip(self._runs, summaries, strict=True)
@@ -149,6 +164,7 @@ def compare(*runs: object) -> Comparison | BatchComparison:
 
     Two runs display side by side, with identical calls collapsed and a word diff of the instructions, the calls and
     the results. Durations, token counts and the ids of tool calls never count as differences. Nothing is executed.
+    If one conversation has further messages at its end, the summary names them, and their answers are left out.
 
     The rows of two batches are matched by their inputs, whatever their names and agents. Those whose output, status or
     scores differ come first, and ``to_frame()`` returns them.
@@ -189,40 +205,39 @@ def compare_named(runs: Mapping[str, Run], messages: Mapping[str, str] | None = 
 def _outline(handle: Comparable, message: str | None = None) -> _Outline:
     run = as_loaded(handle)
     snapshot = run.snapshot.shown
-    calls = list(run.calls())
-    seconds = run.timeline.history.totals.seconds
-    exchanges = by_message(calls)
-    is_continued = False
-    if message is not None and len(exchanges) > 1:
-        calls = exchanges[message]
-        executed = (call for call in calls if call.parent is None and call.kind != "question" and not call.source)
-        seconds = sum(call.ms or 0 for call in executed) / 1000
-        is_continued = message != next(reversed(exchanges))
-    setup = _setup_of(snapshot, calls)
-    if message:
-        setup[""].pop("input", None)  # the follow-up is the first call
-    if is_continued:
-        snapshot = snapshot.model_copy(update={"status": "completed"})
-        output = result = _last_reply(calls)
-    elif snapshot.status == "completed":
+    calls = [call for call in run.calls() if not _repeats_answer(call)]
+    if snapshot.status == "completed":
         output = run.output(plain=True)
         result = _text(output)
     else:
         output = None
         result = _result_without_output(snapshot, calls)
-    spent = read_usage(paid_usage(calls))
-    return _Outline(
-        snapshot.run,
-        snapshot.status,
-        word_of(snapshot),
-        setup,
-        calls,
-        output,
-        result,
-        spent.tokens,
-        spent.cost,
-        seconds,
-    )
+    seconds = run.timeline.history.totals.seconds
+    outline = _Outline(snapshot.run, snapshot, _setup_of(snapshot, calls), calls, output, result, seconds)
+    exchanges = by_message(calls)
+    if message is None or len(exchanges) == 1:
+        return outline
+    return _limited(outline, exchanges[message])
+
+
+def _repeats_answer(call: Call) -> bool:
+    """Return whether a call only accepts the typed answer in a model's reply. A card does not count it either."""
+    return call.kind == "tool" and call.name == FINAL_ANSWER and call.status == "completed"
+
+
+def _limited(run: _Outline, calls: list[Call]) -> _Outline:
+    """Return the outline of some consecutive exchanges of a conversation. Its duration is the sum of their calls."""
+    if not run.calls:
+        return run
+    setup = _setup_of(run.snapshot, calls)
+    if calls and is_follow_up(calls[0]):
+        setup[""].pop("input", None)
+    executed = (call for call in calls if call.parent is None and call.kind != "question" and not call.source)
+    part = replace(run, setup=setup, calls=calls, seconds=sum(call.ms or 0 for call in executed) / 1000)
+    if calls and calls[-1] is run.calls[-1]:
+        return part
+    answer = _last_reply(calls)
+    return replace(part, snapshot=run.snapshot.model_copy(update={"status": "completed"}), output=answer, result=answer)
 
 
 def _setup_of(snapshot: RunSnapshot, calls: Sequence[Call]) -> dict[str, dict[str, str]]:
@@ -254,12 +269,57 @@ def _result_without_output(snapshot: RunSnapshot, calls: Sequence[Call]) -> str:
     return f"({status})"
 
 
-def _last_reply(calls: Sequence[Call]) -> str:
+def _last_reply(calls: Sequence[Call], default: str = "(no answer)") -> str:
     replies = (_outcome(call) for call in reversed(calls) if call.kind == "model" and not call.parent)
-    return next(replies, "(no answer)")
+    return next(replies, default)
 
 
 def _side_by_side(first: _Outline, second: _Outline) -> tuple[SideBySide, str | None]:
+    """Compare two runs up to the answer to the last message that has a counterpart in both."""
+    left_end, right_end = _shared_lengths(first.calls, second.calls)
+    left_rest = first.calls[left_end:]
+    right_rest = second.calls[right_end:]
+    if not left_rest and not right_rest:
+        return _call_by_call(first, second)
+    view, point = _call_by_call(_up_to(first, left_end), _up_to(second, right_end))
+    if left_rest:
+        return replace(view, omitted=_further("first", left_rest)), point or left_rest[0].position
+    return replace(view, omitted=_further("second", right_rest)), point
+
+
+def _shared_lengths(first: Sequence[Call], second: Sequence[Call]) -> tuple[int, int]:
+    """Count the calls of each run before its further messages. An edited message stands for the one in its place."""
+    left = by_answer(first)
+    right = by_answer(second)
+    left_count = right_count = 1  # the opening messages always correspond
+    for _, before, after in aligned(list(map(_follow_ups, left[1:])), list(map(_follow_ups, right[1:]))):
+        paired = min(len(before), len(after))
+        if paired:
+            left_count = 1 + before.start + paired
+            right_count = 1 + after.start + paired
+    return sum(map(len, left[:left_count])), sum(map(len, right[:right_count]))
+
+
+def _follow_ups(calls: Sequence[Call]) -> tuple[str, ...]:
+    return tuple(_described(call) for call in calls if is_follow_up(call))
+
+
+def _up_to(run: _Outline, end: int) -> _Outline:
+    part = _limited(run, run.calls[:end])
+    if part.status != "completed":
+        return part
+    # An earlier answer exists only as a reply, which would never equal the other run's typed output.
+    return replace(part, result=_last_reply(part.calls, part.result))
+
+
+def _further(side: str, calls: Sequence[Call]) -> str:
+    message, *later = _follow_ups(calls)
+    count = words.plural(1 + len(later), "further message")
+    lead = "starting with " if later else ""
+    return f"Not compared: the {side} run has {count}, {lead}{_quoted(message)}."
+
+
+def _call_by_call(first: _Outline, second: _Outline) -> tuple[SideBySide, str | None]:
     setup = list(_setup_changes(first, second))
     calls = list(_matched(_comparable_calls(first, second), _comparable_calls(second, first)))
     before = Counter(map(_arguments, first.calls))
@@ -275,8 +335,7 @@ def _side_by_side(first: _Outline, second: _Outline) -> tuple[SideBySide, str | 
     else:
         order = ", in a different order" if any(pair.moved for pair in pairs) else ""
         ending = "and have the same result" if result.same else "but their results differ"
-        count = sum(call.kind not in words.NOT_CALLS for call in first.calls)
-        summary = f"The runs make the same {words.plural(count, 'call')}{order}, {ending}."
+        summary = f"The runs make the same {words.plural(first.count, 'call')}{order}, {ending}."
     view = SideBySide((first.id, second.id), summary, setup, pairs, result, (first.totals, second.totals))
     return view, point
 

@@ -1,11 +1,13 @@
 """`agentbook.compare` on real runs."""
 
 import asyncio
+import re
 import subprocess
 import sys
 
 import pandas as pd
 import pytest
+from pydantic import BaseModel
 from support.deadlines import DEADLINE
 from support.processes import environment
 
@@ -39,13 +41,13 @@ def test_the_first_difference_of_two_long_runs_is_named_and_the_rest_is_folded(b
     text = str(comparison)
     assert "instructions: Be {+very +}exact." in text
     assert "18 identical calls" in text
-    assert "10 identical calls" in text
+    assert "11 identical calls" in text
     assert '+ tool 10.1: look(order={+90+}) → "order {+90+}"' in text
 
 
 def test_an_inserted_call_does_not_shift_the_later_ones(book):
     text = str(agentbook.compare(ended(book, clerk(1, 2, "Done.")), ended(book, clerk(1, 7, 2, "Done."))))
-    assert text.count("2 identical calls") == 2
+    assert re.findall(r"(\d+) identical calls", text) == ["2", "3"]
     assert not [line for line in text.splitlines()[3:] if line.startswith("-")]
 
 
@@ -106,6 +108,64 @@ def test_the_result_of_a_conversation_is_its_latest_answer(book):
     runs = [book.start(clerk(answer), "hi", conversation=True) for answer in ("Yes.", "No.")]
     assert [run.wait() for run in runs] == ["Yes.", "No."]
     assert "+ result: {+No+}." in str(agentbook.compare(*runs))
+
+
+def talk(book, messages):
+    async def echo(request):
+        return f"About {request.messages[-1].content}."
+
+    opening, *follow_ups = messages.split()
+    run = book.start(Agent("echo", model=echo), opening, conversation=True)
+    run.wait()
+    for message in follow_ups:
+        run.follow_up(message)
+        run.wait()
+    return run
+
+
+def test_further_messages_are_named_and_their_answers_are_left_out(book):
+    longer, shorter = talk(book, "a <i> c"), talk(book, "a")
+    for runs, side, point in [((longer, shorter), "first", "2.follow_up"), ((shorter, longer), "second", None)]:
+        comparison = agentbook.compare(*runs)
+        further = f"Not compared: the {side} run has 2 further messages, starting with ‘<i>’."
+        same = "The runs make the same 1 call, and have the same result."
+        assert str(comparison).splitlines()[2:] == ["  result: About a.", "", same, further, "  … 1 identical call"]
+        assert str(comparison).count("· 1 call ·") == 2
+        assert (comparison.summary, comparison.diverges_at) == (f"{same} {further}", point)
+        assert "starting with ‘&lt;i&gt;’" in comparison._repr_html_()
+
+
+@pytest.mark.parametrize(("other", "result"), [("a c", "  result: About c."), ("a x", "- result: About [-b-].")])
+def test_answers_correspond_after_a_message_was_deleted_or_edited(book, other, result):
+    assert result in str(agentbook.compare(talk(book, "a b c d"), talk(book, other))).splitlines()
+
+
+class Total(BaseModel):
+    cents: int
+
+
+def test_a_typed_answer_is_one_call_and_equals_that_of_a_longer_conversation(book):
+    script = [ToolCall("final_answer", {"cents": cents}) for cents in (1, 2)]
+    agent = Agent("adder", model=ScriptedModel(script), output=Total)
+    longer = book.start(agent, "hi", conversation=True)
+    longer.wait()
+    longer.follow_up("more")
+    longer.wait()
+    assert "the same 1 call, and have the same result" in agentbook.compare(longer, ended(book, agent)).summary
+
+
+def test_every_count_of_calls_is_that_of_the_cards_turns_and_tools(book):
+    @tool(replay="unsafe", approve=True)
+    def mail() -> str:
+        return "sent"
+
+    run = book.start(clerk(ToolCall("mail", {}), "Done.", tools=[mail]), "hi")
+    run.approve(run.pending(DEADLINE)[0].subject)
+    run.wait()
+    comparison = agentbook.compare(run, run)
+    assert run.timeline.totals.startswith("2 turns · 1 tool ·")
+    assert re.findall(r"(\d+) (?:identical )?calls", str(comparison)) == ["3"] * 4
+    assert list(comparison.to_frame()["calls"]) == [3, 3]
 
 
 def test_many_runs_become_a_frame(book):
