@@ -149,7 +149,8 @@ class Tool(DeclaredTool, Generic[P, R]):
             state=state,
         )
         self._adopt(policy)
-        functools.update_wrapper(self, function)
+        # Since Python 3.14, the default leaves out the annotations, and other libraries would read those of this class.
+        functools.update_wrapper(self, function, assigned=(*functools.WRAPPER_ASSIGNMENTS, "__annotations__"))
 
     def _adopt(self, policy: CallPolicy) -> None:
         """Check a policy against the tool's arguments, and make it the tool's own."""
