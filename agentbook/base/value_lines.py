@@ -93,6 +93,16 @@ def lines_of(value: JsonValue, *, exact: bool = False) -> Iterator[str]:
             yield f"{label} {_inline(item, exact)}"
 
 
+def code_lines(arguments: JsonValue) -> Iterator[str]:
+    """Yield the exact lines of arguments whose strings are code, which stands behind a bar even if it is one line."""
+    for name, item in rows_of(arguments, exact=True):
+        yield f"{name}:"
+        if isinstance(item, str):
+            yield from (f"  {_text_line(line, exact=True)}" for line in item.split("\n"))
+        else:
+            yield from (f"  {line}" for line in lines_of(item, exact=True))
+
+
 def _text_line(line: str, exact: bool) -> str:
     if exact and (not is_visible(line) or line.endswith(" ")):
         return f"┆ {escape_invisible(as_json(line))}"

@@ -6,6 +6,7 @@ import re
 
 from pydantic import JsonValue
 
+from agentbook.base.codec.arrow_and_images import RichPart, StoredTable, outline
 from agentbook.base.notices import UNCHANGED
 from agentbook.history.calls import Call
 from agentbook.views import values
@@ -76,6 +77,18 @@ def excerpt_of_output(call: Call) -> str:
     if len(lines) > 1:
         return plural(len(lines), "line")
     return sentence(lines[0], _IN_ROW) if lines else ""
+
+
+def displayed_tables(call: Call) -> str:
+    """Describe the tables that a call has displayed, which its folded row hides: ``(table, 8 rows)``."""
+    if call.end is None:
+        return ""
+    parts: list[RichPart] = []
+    outline(list(call.end.shown), parts)
+    tables = [part for part in parts if isinstance(part, StoredTable)]
+    if len(tables) > 1:
+        return f"({len(tables):,} tables)"
+    return values.written(tables[0].stored) if tables else ""
 
 
 def output_of(call: Call) -> str:

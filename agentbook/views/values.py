@@ -249,7 +249,8 @@ class _ExactRows(_Rows):
 
     def _string(self, value: str, language: str | None) -> str:
         shown = self._within_limit(value)
-        if "\n" not in shown and needs_quotes(shown):
+        is_trimmed_code = self._runs_code and language and shown and shown == shown.strip()
+        if "\n" not in shown and needs_quotes(shown) and not is_trimmed_code:
             html = f'<span class="ab-words ab-literal">"{_revealed(shown)}"</span>'
         elif language:
             return _numbered(shown, language)

@@ -194,7 +194,7 @@ async def _approval_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
     original = (await load_calls(connection, run.run, run.fork.calls, Original)).input_like(
         waiting.subject, waiting.prompt
     )
-    held = views.forms.held_call(without_warning(title), arguments, original, FOR_REAL)
+    held = () if waiting.runs_code else views.forms.held_call(without_warning(title), arguments, original, FOR_REAL)
     return replace(ask, choices=(("Run it for real", "true"),), held=held)
 
 

@@ -22,7 +22,7 @@ from pydantic import JsonValue
 
 from agentbook.base import codec
 from agentbook.base.mixed_scripts import mixed_words
-from agentbook.base.value_lines import escape_invisible, has_lines, lines_of
+from agentbook.base.value_lines import code_lines, escape_invisible, has_lines, lines_of
 from agentbook.durable.journal.fold import Facts
 from agentbook.durable.journal.records import Answer, Question, ToolIntent
 
@@ -301,13 +301,15 @@ def _nested(members: Sequence[tuple[_Path, JsonValue]]) -> JsonValue:
     return _unique([(str(name), _nested(group)) for name, group in groups.items()])
 
 
-def prompt_text(prompt: str) -> str:
-    """Return a prompt for a terminal. A short call stays on one line, and any other has a line for each field."""
+def prompt_text(prompt: str, *, runs_code: bool = False) -> str:
+    """Return a prompt for a terminal. A call that is long or runs code has a line for each field."""
     request = read_prompt(prompt)
-    if request is None or not ("\n" in without_warning(prompt) or has_lines(request.arguments)):
+    if request is None or not (runs_code or "\n" in without_warning(prompt) or has_lines(request.arguments)):
         return prompt
     reason = f" ({request.reason})" if request.reason else ""
     fields = lines_of(request.arguments, exact=True) if request.arguments else ()
+    if runs_code:
+        fields = code_lines(request.arguments)
     return "\n  ".join(filter(None, [f"May {request.name} run?{reason}", *fields, request.warning]))
 
 

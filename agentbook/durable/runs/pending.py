@@ -121,7 +121,7 @@ class Waiting:
     def text(self) -> str:
         """The `prompt` or the `cause`, for a reader: a long call has a line for each field."""
         if self.kind == "approval":
-            return prompt_text(self.prompt)
+            return prompt_text(self.prompt, runs_code=self.runs_code)
         return self.prompt or self.cause
 
     def __str__(self) -> str:

@@ -281,10 +281,18 @@ def _html_entry(placed: Placed, pictures: str = "", tables: str = "", panel: str
     if entry.kind in ("note", "handover"):
         return f'<div class="{kind} ab-{entry.tone}">{escape(words.joined(entry.text, entry.note))}</div>'
     text = _html_message(entry)
+    if placed.decision:
+        kind += " ab-settled"
+        text = _wrapped("ab-requested", text) + _html_decision(placed.decision)
     if entry.note:
         kind += " ab-steer"
         text += f'<div class="ab-delivery">{escape(entry.note)}</div>'
     return f'<div class="{kind}">{_speaker(entry.who, _by(entry))}{text}{tables}{pictures}</div>'
+
+
+def _html_decision(decision: Entry) -> str:
+    speaker = _speaker(decision.who, _by(decision))
+    return f'<div class="ab-decision">{speaker}{values.lines(decision.text)}</div>'
 
 
 def _html_counted_line(line: Entry) -> str:

@@ -2,12 +2,14 @@
 
 Work in progress is shown in full. Once its exchange has finished, a call is one line, and a long stretch of routine
 calls is one counted line. A call that was replayed, has failed, is unsafe or has drawn a figure is never hidden.
+An approval shares one line with its answer.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from itertools import groupby
 from typing import NamedTuple
 
@@ -34,6 +36,7 @@ class Placed(NamedTuple):
         is_finished: whether its exchange has finished.
         inside: the number of calls that are nested directly in it.
         is_folded: whether those calls are hidden until the user opens it.
+        decision: the answer to the approval that it requests.
     """
 
     entry: Entry
@@ -42,6 +45,7 @@ class Placed(NamedTuple):
     is_finished: bool = False
     inside: int = 0
     is_folded: bool = False
+    decision: Entry | None = None
 
 
 def arrange(entries: Sequence[Entry], finished_at: int) -> list[Placed]:
@@ -57,6 +61,8 @@ class _Layout:
     def __init__(self, entries: Sequence[Entry], finished_at: int) -> None:
         self._finished_at = finished_at
         self._children: dict[str | None, list[Entry]] = defaultdict(list)
+        self._decisions = _decisions(entries)
+        self._beside_request = {decision.id for decision in self._decisions.values()}
         earlier = set[str]()
         for entry in entries:
             parent = entry.parent if entry.parent in earlier else None
@@ -84,8 +90,10 @@ class _Layout:
                 is_folded = not _is_open(entry) and self._has_only_routine(entry)
                 yield Placed(entry, parent, after, is_finished, sum(map(_is_call, children)), is_folded)
                 yield from self.placed(entry.id)
+            elif entry.id in self._beside_request:
+                yield Placed(replace(entry, asked=True), parent, after, is_finished)
             else:
-                yield Placed(entry, parent, after, is_finished)
+                yield Placed(entry, parent, after, is_finished, decision=self._decisions.get(entry.id))
             after = entry.id
 
     def _is_finished(self, entry: Entry) -> bool:
@@ -128,6 +136,21 @@ class _Layout:
 
     def _has_only_routine(self, entry: Entry) -> bool:
         return all(child.asked or self._is_routine(child) for child in self._children.get(entry.id, ()))
+
+
+def _decisions(entries: Sequence[Entry]) -> dict[str, Entry]:
+    """Return the answers to the approvals that are shown, by the id of the request's entry."""
+    requests: dict[tuple[str | None, str], str] = {}
+    decisions: dict[str, Entry] = {}
+    for entry in entries:
+        if entry.approval is None or entry.asked:
+            continue
+        key = (entry.parent, entry.approval)
+        if entry.kind == "question":
+            requests[key] = entry.id
+        elif key in requests:
+            decisions[requests.pop(key)] = entry
+    return decisions
 
 
 def _is_call(entry: Entry) -> bool:

@@ -50,6 +50,7 @@ from agentbook.views.chat.display import Chat
 from agentbook.views.chat.latest_try import latest_try
 from agentbook.views.chat.types import YOU, Ask, Box, Entry, EntryKind, EntryTone, InputStatus
 from agentbook.views.listings import (
+    displayed_tables,
     error_of,
     excerpt_of_output,
     excerpts_of,
@@ -207,7 +208,7 @@ def _asked_once(entries: tuple[Entry, ...], asks: Sequence[Ask]) -> tuple[Entry,
     if not asks:
         return entries
     marked = list(entries)
-    titles = [_approval_text(without_warning(ask.title)) if ask.kind == "approval" else ask.title for ask in asks]
+    titles = [_approval_text(ask.title, ask.runs_code) if ask.kind == "approval" else ask.title for ask in asks]
     halts = any(ask.kind not in ("question", "approval") for ask in asks)
     for at in reversed(range(len(entries))):
         entry = entries[at]
@@ -489,18 +490,19 @@ class Transcript:
                 text = words.decision(record)
                 if record.reason:
                     text += f": {prose(record.reason)}"
-                return replace(self._entry(event, "person", _sender(record.by), text, how="approval"), position=None)
+                entry = self._entry(event, "person", _sender(record.by), text, how="approval")
+                return replace(entry, position=None, approval=record.id)
             case Commit() if record.action != "fail" and record.output is not None:
                 return self._answered(event, record.output)
             case _:
                 return self._note_of(event)
 
     def _approval(self, event: Event, question: Question) -> Entry:
-        text = _approval_text(question.prompt)
+        runs_code = question.code_tool is not None
+        text = _approval_text(question.prompt, runs_code)
         entry = self._entry(event, "question", self._speaker(event), text, how="asks for approval")
-        if "\n" not in text:
-            return entry
-        return replace(entry, fields=earlier_approval(question.prompt, runs_code=question.code_tool is not None))
+        fields = earlier_approval(question.prompt, runs_code=runs_code) if "\n" in text else None
+        return replace(entry, fields=fields, approval=question.id)
 
     def _note_of(self, event: Event) -> Entry | None:
         record = event.record
@@ -682,8 +684,8 @@ def _turn_title(event: Event, call: Call | None) -> str:
     return f"turn {turn}"
 
 
-def _approval_text(prompt: str) -> str:
-    return prose(prompt_text(prompt), _DETAILS)
+def _approval_text(prompt: str, runs_code: bool) -> str:
+    return prose(prompt_text(without_warning(prompt), runs_code=runs_code), _DETAILS)
 
 
 def _sender(by: str | None) -> str:
@@ -715,6 +717,7 @@ def _call_line(call: Call) -> str:
     else:
         result = values.simple(end.value)
         outcome = words.brief(end.value if isinstance(result, str) else result)
+    outcome = " ".join(filter(None, [outcome, displayed_tables(call)]))
     return f"{line} → {outcome}" if outcome else line
 
 

@@ -42,7 +42,7 @@ class Entry:
         past: whether the entry belongs to a failed attempt, which the model does not see in later attempts.
         call: a call's name, arguments and result on one line.
         error: a call's error, with the line of user code that raised it.
-        asked: whether an `Ask`, a later entry or the card's cell already shows the same text.
+        asked: whether an `Ask`, another entry or the card's cell already shows the same text.
         fields: the HTML that replaces the `text` of a typed answer, a message with fields, or an approval.
         attachments: the HTML of the other tables and images in a message or an answer.
         remark: a sentence below a call's row.
@@ -50,6 +50,7 @@ class Entry:
         output: what a call with listings has printed, and the text that it has returned.
         changed: what a call has changed in the run's state.
         request: the request id of a steer or follow-up.
+        approval: the id of the approval that the entry requests or answers.
         did: what a model did besides answering, such as ``thought for 3 s``.
         sourced: an agent's text with its citations and sources, which is shown in place of `text`.
         panel: the details of a call or model request, which a live card loads on demand.
@@ -81,6 +82,7 @@ class Entry:
     changed: tuple[Phrase, ...] = ()
     request: str | None = None
     parent: str | None = None
+    approval: str | None = None
     did: str | None = None
     sourced: Sourced | None = None
     panel: Panel | None = field(default=None, compare=False, repr=False)

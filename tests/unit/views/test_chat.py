@@ -133,6 +133,21 @@ def test_a_question_and_its_answer_and_an_approval() -> None:
     ]
 
 
+def test_each_approval_shares_a_row_with_its_own_answer() -> None:
+    story = Story()
+    story.claim("kernel 1", "aaaa")
+    ids = [f"approve:order-42.agent.0.{number}" for number in (1, 2)]
+    for cents, id_ in enumerate(ids):
+        story.add(Question.model_validate({"id": id_, "prompt": f"May pay(cents={cents}) run?", "schema": {}}))
+    story.add(Answer(id=ids[1], value=False, by="ann", reason="<b>no"))
+    story.add(Answer(id=ids[0], value=True))
+    rows = chat_display.render_html(build(story.records, FACTS)).split('class="ab-entry')[2:]
+    assert [re.findall(">([^<:][^<]*)<", row) for row in rows] == [
+        ["billing", "May pay(cents=0) run?", "you", "approved"],
+        ["billing", "May pay(cents=1) run?", "ann", "denied: &lt;b&gt;no"],
+    ]
+
+
 def test_timed_out_question_and_timeout_are_not_shown_as_sleeps() -> None:
     text = chat_display.render_html(build(given_up().records, FACTS))
     assert "timed out: the run continued without an answer at 2026-01-01 00:00:00 UTC" in text
