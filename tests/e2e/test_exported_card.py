@@ -264,7 +264,8 @@ def test_the_command_names_a_newer_try_and_a_book_in_a_subfolder(book, tmp_path)
 
 
 def test_a_conversation_opens_at_its_first_message(book, tmp_path, open_file):
-    run = book.start(Agent("talker", model=ScriptedModel(["First.\n\n" + "Then.\n\n" * 5, "More.\n\n" * 60])), "Talk.", conversation=True)
+    model = ScriptedModel(["First.\n\n" + "Then.\n\n" * 5, "More.\n\n" * 60])
+    run = book.start(Agent("talker", model=model), "Talk.", conversation=True)
     run.wait()
     run.follow_up("Continue.")
     run.wait()
