@@ -325,11 +325,19 @@ async def next_pending(connection: Connection, run: str, seconds: float) -> list
         if snapshot.ended:
             return []
         found = await with_positions(connection, [item async for item in waiting_in(connection, snapshot)])
-        if found or not has_work(snapshot) or loop.time() >= end:
+        if found or loop.time() >= end or await _is_idle(connection, snapshot):
             return found
         # Poll instead of waiting for a new snapshot: a cell's run does not update its snapshot when it asks.
         await asyncio.sleep(min(pause, end - loop.time()))
         pause = min(pause * 2, _SOON_SECONDS)
+
+
+async def _is_idle(connection: Connection, seen: RunSnapshot) -> bool:
+    """Return True if a run has no work, and no queued message is about to wake it."""
+    if has_work(seen) or not await nothing_queued(connection, seen):
+        return False
+    current = await storage.require(connection, seen.run)  # it may have woken and read its message meanwhile
+    return current.snapshot == seen
 
 
 async def until_done_or_asking(connection: Connection, run: str) -> None:

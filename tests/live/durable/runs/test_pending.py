@@ -3,17 +3,19 @@
 import asyncio
 import json
 import shlex
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from datetime import timedelta
 
 import pytest
-from support.deadlines import NEVER
+from support.deadlines import DEADLINE, NEVER
 from support.processes import wait_until
 from support.reasons import raises_reason
 from typer.testing import CliRunner
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
+from agentbook import open as open_book
 from agentbook.base.errors import JournalTruncated, OperationRejected, OutcomeUnknown, RunHalted, RunWaiting
 from agentbook.cli.app import app
 from agentbook.durable.journal.records import Pause, Question
@@ -274,3 +276,21 @@ def test_unreadable_runs_are_listed_and_hide_no_others(settings):
             runs[name].cancel()
         wait_until(lambda: len(book.prune(0, dry_run=True)) == 5)
         assert set(book.prune(0)) == {"head", "hole", "tail", "whole"}
+
+
+def test_pending_waits_for_a_message_that_has_not_woken_its_run_yet(new_book):
+    @tool(replay="unsafe", approve=True)
+    def pay() -> str:
+        return "paid"
+
+    agent = Agent("payer", model=ScriptedModel(["Hello.", ToolCall("pay")]), tools=[pay])
+    with new_book() as first:
+        first.start(agent, "Hi.", run_id="r", conversation=True).wait()
+    with open_book(settings=first.settings, engine=False) as client, ThreadPoolExecutor() as pool:
+        run = client.get("r")
+        assert run.pending(NEVER) == []
+        run.follow_up("Pay.")
+        pending = pool.submit(run.pending, DEADLINE)
+        assert not wait([pending], timeout=0.3).done
+        new_book().register(agent)
+        assert [item.kind for item in pending.result()] == ["approval"]
