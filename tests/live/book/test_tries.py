@@ -1,7 +1,7 @@
 """After an edit, a start with ``cell=`` shows what the code does now, pays only for changes, and repeats no effect."""
 
 import threading
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from support import planned_agents
@@ -349,14 +349,16 @@ def test_run_it_again_executes_one_call_and_the_reads_after_it(book, agent):
 
 
 @pytest.mark.rule("a-try-repeats-no-effect")
-def test_a_running_try_is_replaced_after_its_unsafe_call_and_starts_no_other(book):
+def test_a_running_try_is_replaced_after_its_unsafe_call_and_starts_no_other(book, caplog, monkeypatch):
+    monkeypatch.setattr("agentbook.durable.runs.replacing._POLLS_BEFORE_NOTICE", 1)
     gates["a"] = threading.Event()
     first = book.start(planned_agent("mail a", "mail b"), "go", cell="ask")
     wait_until(lambda: logged("mail"))
 
     with ThreadPoolExecutor() as pool:
         second = pool.submit(book.start, planned_agent("mail a", "mail b", style="other"), "go", cell="ask")
-        has_started, _ = wait([second], timeout=0.5)
+        wait_until(lambda: second.done() or "Waiting for an unsafe call" in caplog.text)
+        has_started = second.done()
         gates["a"].set()
 
     assert not has_started
