@@ -478,6 +478,8 @@ class History:
             call.source = record.source
         elif isinstance(record, StepStarted):
             event.replay = "safe"
+            # Like any safe step, it is listed with its outcome. If it is cancelled, as in a lost race, it gets none.
+            event.hidden = role is None and not call.order
         if isinstance(record, StepAttempt | StepValue):
             call.saga = record.saga or call.saga
             call.branch = tuple(record.branch) or call.branch

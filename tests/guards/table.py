@@ -260,6 +260,13 @@ GUARDS = (
         "live/durable/calls/test_steps.py::test_an_open_intent_halts_a_step_that_is_now_declared_safe",
     ),
     Guard(
+        "replay: a tool's step that was interrupted as safe does not start again as unsafe",
+        "durable/calls/named/steps.py",
+        "return start is not None and start.source is None",
+        "return False",
+        "live/contract/test_corrected_declarations.py::test_a_tool_that_is_corrected_to_unsafe_does_not_start_again",
+    ),
+    Guard(
         "replay: a pinned error is raised again",
         "durable/calls/named/step_tasks.py",
         "        return StepOutcome(error=recorded_error(record), seq=record.seq, at=record.at)\n",

@@ -86,7 +86,7 @@ class SessionApprovals:
             self._unasked[name] = reason  # `tool` checks that again, with the final arguments and state
             return None
         denial = None
-        if question is not None or not (name in self._run.facts.started_code or self._restarts(name)):
+        if question is not None or not (self._code_started_at(name) or self._restarts(name)):
             denial = await self._ask_to_start(name, call, reason)
         if denial is None:
             denial = await self._ask_to_restart(name, call)
@@ -142,10 +142,16 @@ class SessionApprovals:
         if name not in self._code_calls:
             return CodeDecision()
         facts = self._run.facts
-        started = facts.started_code.get(name)
         latest_try = Tries(facts.records()).latest(name.rpartition("/")[0])
         since = latest_try.seq if latest_try else 0
-        return decide_code_call(facts, self._run.step_key(name), call.name, started.seq if started else None, since)
+        return decide_code_call(facts, self._run.step_key(name), call.name, self._code_started_at(name), since)
+
+    def _code_started_at(self, name: str) -> int | None:
+        """Return the sequence at which a call that runs code has started, if it has had no outcome since."""
+        start = self._run.facts.safe_starts.get(name)
+        if start is None or start.role is None or not start.role.runs_code:
+            return None
+        return start.seq
 
     def _restarts(self, name: str) -> list[str]:
         return restart_approvals(self._run.facts, self._run.step_key(name))

@@ -717,7 +717,7 @@ class Facts:
         retried: errors whose step the user has asked to retry, each with the sequence of that override.
         skipped: the calls that were not executed, by `StepSkipped.identity`.
         escaped: for each error that has left the code, the unsafe steps that handled it.
-        started_code: the latest start of each safe step that runs code and has had no outcome since, by name.
+        safe_starts: the latest start of each safe tool's step that has had no outcome since, by name.
         tried: sequence of the latest retry. Unpinned errors and timeouts before it are not replayed.
         tried_at: timestamp of the latest retry, or "".
         has_interruption: True if a step has a `NamedStep.interruption`.
@@ -743,7 +743,7 @@ class Facts:
     retried: dict[int, int] = field(default_factory=dict[int, int])
     skipped: dict[object, StepSkipped] = field(default_factory=dict[object, StepSkipped])
     escaped: dict[int, list[int]] = field(default_factory=dict[int, list[int]])
-    started_code: dict[str, StepStarted] = field(default_factory=dict[str, StepStarted])
+    safe_starts: dict[str, StepStarted] = field(default_factory=dict[str, StepStarted])
     tried: int = 0
     tried_at: str = ""
     has_interruption: bool = False
@@ -753,12 +753,13 @@ class Facts:
         match record:
             case StepAttempt():
                 self.pinned_errors.update(record.after)
+                self.safe_starts.pop(record.name, None)
                 step = self._step(record.name)
                 step.marker = record
                 step.error = None
                 step.resolution = None
             case StepValue():
-                self.started_code.pop(record.name, None)
+                self.safe_starts.pop(record.name, None)
                 step = self._step(record.name)
                 if step.value is None or not step.value.seq or record.replaces:
                     step.value = record
@@ -768,9 +769,9 @@ class Facts:
                 if record.replaces:
                     step.value = None
                 if record.raised is not None:  # otherwise the step was interrupted
-                    self.started_code.pop(record.name, None)
-            case StepStarted() if record.role.runs_code:
-                self.started_code[record.name] = record
+                    self.safe_starts.pop(record.name, None)
+            case StepStarted():
+                self.safe_starts[record.name] = record
             case StepSkipped():
                 self.skipped[record.identity] = record
             case Resolution():
@@ -863,7 +864,7 @@ class Facts:
             *filter(None, (self.stopped, self.edited)),
             *self.matched.values(),
             *self.skipped.values(),
-            *self.started_code.values(),
+            *self.safe_starts.values(),
         )
         return sorted((*steps, *others), key=lambda record: record.seq)
 

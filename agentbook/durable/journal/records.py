@@ -455,7 +455,7 @@ class _Named(Envelope, frozen=True):
 
 
 class _StepRecord(_Named, frozen=True):
-    """The fields of a step's first record: the intent of an unsafe step, or the outcome of a safe one.
+    """The fields of a step's first record: its intent, or the outcome of a safe step.
 
     Attributes:
         parallel: the first step of the `parallel`, `first_completed` or `as_completed` call that made this step. Only
@@ -509,13 +509,18 @@ class StepAttempt(_StepRecord, frozen=True):
     reconciles: bool = False
 
 
-class StepStarted(Envelope, frozen=True):
-    """A safe step that represents a tool call has started. Replay ignores it, unless the tool runs code."""
+class StepStarted(_StepRecord, frozen=True):
+    """The intent of a safe step that calls a tool. If it has no outcome, it runs again only while the tool is safe.
+
+    Attributes:
+        args: with `input`, as in `StepAttempt`.
+    """
 
     kind: Literal["step.started"] = "step.started"
     name: str
-    role: Role
-    input: JsonValue
+    args: str | None = None
+    role: Role | None = None
+    input: JsonValue = None
 
 
 class StepValue(_StepRecord, WithRequest, frozen=True):

@@ -99,9 +99,9 @@ class NamedRecords:
         failpoint("after_step_attempt", record.iteration, name)
         return record
 
-    async def announce(self, name: str, start: Mapping[str, object]) -> None:
-        """Record the start of a safe step that represents a tool call, with its role and input."""
-        await self.writer.append(StepStarted.model_validate({"name": name, **start}), what=f"the input of step {name}")
+    async def mark_safe_start(self, name: str, metadata: Metadata) -> None:
+        """Write the intent of a safe step that calls a tool, before its function starts."""
+        await self.writer.append(draft(StepStarted, {"name": name, **metadata}), what=f"the input of step {name}")
 
     async def store_value(
         self, name: str, value: JsonValue, saga: str | None = None, metadata: Metadata | None = None

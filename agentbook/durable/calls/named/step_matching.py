@@ -128,6 +128,10 @@ class StepMatcher:
             # A cell's step that timed out keeps its place, or it would get the result of the next equal call.
             if fired.asked and (fired.asked, fired.args) in identities:
                 calls.setdefault(code.removeprefix("around "), (fired.asked, fired.args))
+        for name, start in self._named.facts.safe_starts.items():
+            # An interrupted tool keeps its name, and so its idempotency key, in whatever order the code calls it.
+            calls.setdefault(name, (start.asked or name, start.args))
+            self._note_classes(start.asked or name, start.classes or {})
         self._index = NameIndex((name, *calls[name]) for name in _by_number(calls))
         for _, step in recorded:
             record = step.first_record

@@ -1,7 +1,7 @@
 """How a step takes the path of a call (`call_path.py`), and the steps that are in flight.
 
-An unsafe step records an intent (its `marker`) before its function starts. A safe step records none, and so runs again
-after a crash (internals/calls.md, step).
+An unsafe step records an intent (its `marker`) before its function starts. A safe step runs again after a crash. It
+records an intent only if it calls a tool, whose declaration may be corrected meanwhile (internals/calls.md, step).
 """
 
 from __future__ import annotations
@@ -87,6 +87,8 @@ from agentbook.durable.journal.workflow_records import NamedRecords, as_recorded
 
 _NEXT_CALL_TICKS = 50
 """The number of event loop iterations within which a task receives a step's result and starts its next step."""
+
+_WAS_SAFE = "it was interrupted while it was declared safe, and it is unsafe now"
 
 
 class Steps:
@@ -517,9 +519,20 @@ class DurableStep(DurableCall[StepOutcome]):
         return outcome
 
     def was_interrupted(self) -> bool:
-        return self._steps.is_unknown(self.call)
+        return self._steps.is_unknown(self.call) or self._was_interrupted_as_safe()
+
+    def _was_interrupted_as_safe(self) -> bool:
+        """Return whether an unsafe call would repeat an execution that started as safe, and has no outcome."""
+        if self.policy.replay == "safe" or self.is_answered:
+            return False
+        start = self._facts.safe_starts.get(self.call.name)
+        return start is not None and start.source is None
 
     async def recover(self) -> StepOutcome | Hold | None:
+        if self._was_interrupted_as_safe():
+            # With these records it is an interrupted unsafe step, which reconcilers, operators and rollbacks know.
+            await self._append_intent()
+            await self._named.store_error(self.call.name, OutcomeUnknown(_WAS_SAFE), "unknown")
         step = self._facts.steps[self.call.name]
         await self.writer.decide_pending()  # a record whose caller was cancelled may be stored by now
         if step.outcome_unknown:
@@ -536,15 +549,22 @@ class DurableStep(DurableCall[StepOutcome]):
         return self.call.effect
 
     async def write_intent(self, once: object = None, before: Before = None) -> int:
-        call = self.call
-        fields = dict(call.metadata)
-        if call.described is not None:
-            fields |= call.described.start
+        seq = await self._append_intent(once, before)
+        self._has_intent = True
+        return seq
+
+    async def _append_intent(self, once: object = None, before: Before = None) -> int:
+        fields = self._intent_fields()
         if once is not None:
             fields["once"] = once
-        intent = await self._named.mark_started(call.name, fields, call.saga, before)
-        self._has_intent = True
+        intent = await self._named.mark_started(self.call.name, fields, self.call.saga, before)
         return intent.seq
+
+    def _intent_fields(self) -> dict[str, object]:
+        fields = dict(self.call.metadata)
+        if self.call.described is not None:
+            fields |= self.call.described.start
+        return fields
 
     async def record_key_wait(self, duplicate: effect_keys.Duplicate) -> None:
         """Record the step as not started, so that a replay knows what a timeout has cancelled."""
@@ -587,8 +607,8 @@ class DurableStep(DurableCall[StepOutcome]):
         if not (self._has_intent or self._stop_reason()):
             if call.policy.replay == "unsafe":
                 await self.write_intent()
-            elif call.described is not None and call.role == "tool":
-                await self._running.unless_cancelled(self._named.announce(call.name, call.described.start))
+            elif call.role == "tool" or tool_of(call.function) is not None:
+                await self._running.unless_cancelled(self._named.mark_safe_start(call.name, self._intent_fields()))
             else:
                 # No record is written, so only a read can reveal that another worker has claimed the run.
                 await self._running.unless_cancelled(self.writer.confirm_held())
