@@ -106,7 +106,7 @@ class SessionTools:
             self._undelivered[name] = call.turn
         if policy.reconcile is not None:
             policy = policy._replace(reconcile=on_loop(self._steps.loop, partial(self._reconcile, name, call)))
-        if work.role.starts_from and policy.replay == "safe":  # it has no intent that says from where it has started
+        if work.role.starts_from and policy.replay == "safe":  # a replay reads that from its outcome
             fields["recorded"] = {"role": work.role}
         try:
             stored = await self._steps.perform(name, work, policy, **fields)

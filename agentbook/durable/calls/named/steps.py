@@ -713,7 +713,7 @@ class DurableStep(DurableCall[StepOutcome]):
     def _value_fields(self, stored: JsonValue) -> dict[str, object]:
         call = self.call
         fields: dict[str, object] = {}
-        if call.policy.replay == "safe":  # it has no intent that holds them
+        if call.policy.replay == "safe":  # a replay reads them from its outcome
             fields.update(call.metadata)
         elif call.role == "model":  # an intent cannot have the usage, and does not have the request
             fields = {name: call.metadata[name] for name in ("role", "parts", "sent") if name in call.metadata}

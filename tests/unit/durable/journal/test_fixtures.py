@@ -30,6 +30,7 @@ MAY_BE_LEFT_OUT = {
     "model": ("usage",),
     "tool.intent": ("call_id",),
     "tool.result": ("ms",),
+    "step.started": ("role", "input"),
     "input.placed": ("by",),
     "timer.fired": ("name",),
     "observed": ("after", "matched"),
