@@ -11,13 +11,15 @@ import contextvars
 import logging
 import tempfile
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import IO, Any, TypeVar, cast
+from urllib.parse import urlsplit
 from weakref import WeakKeyDictionary
 
-from httpx2 import AsyncClient, Timeout
+from httpx2 import AsyncClient, Auth, ConnectError, Request, RequestError, Response, Timeout
 from mcp import Client, MCPError, StdioServerParameters
+from mcp.client.oauth import OAuthError
 from mcp.client.stdio import stdio_client
 from mcp.client.streamable_http import streamable_http_client
 from mcp_types import (
@@ -34,13 +36,15 @@ from mcp_types import (
 from pydantic_core import ValidationError, from_json
 
 from agentbook.base import system
-from agentbook.base.errors import ToolError
+from agentbook.base.errors import NotStarted, ToolError
+from agentbook.durable.journal.error_outcomes import names_interruption
 from agentbook.models import File, Image
 from agentbook.models.plain_values import as_text, replace_attachments
 
 T = TypeVar("T")
 
 _CONNECT_SECONDS = 30.0
+_LOGIN_SECONDS = 300.0  # an `auth` object may wait for the user to sign in
 _TIMEOUT = Timeout(30.0, read=None)  # only the tool's own timeout limits a call
 _STDERR_CHARS = 600
 
@@ -57,6 +61,8 @@ def _keep_log_record(record: logging.LogRecord) -> bool:
 
 
 logging.getLogger(stdio_client.__module__).addFilter(_keep_log_record)
+# The client warns if it cannot end a session, which is to be expected of one that has expired.
+logging.getLogger(streamable_http_client.__module__).addFilter(lambda record: record.funcName != "terminate_session")
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +74,7 @@ class McpServer:
         url: The address of an HTTP server.
         env: Additional environment variables for a stdio server.
         headers: Headers sent with every HTTP request.
+        auth: Authenticates every HTTP request. It may be unhashable, so `link` compares its identity.
     """
 
     command: tuple[str, ...] = ()
@@ -75,15 +82,15 @@ class McpServer:
     cwd: str | None = None
     env: tuple[tuple[str, str], ...] = field(default=(), repr=False)
     headers: tuple[tuple[str, str], ...] = field(default=(), repr=False)
+    auth: Auth | None = field(default=None, repr=False, compare=False)
 
     @property
     def name(self) -> str:
-        """A display name without arguments, credentials or query string, which may contain secrets."""
+        """A display name without arguments, credentials, path or query string, which may contain secrets."""
         if self.command:
             return f"the MCP server {self.command[0]}"
-        without_query = self.url.partition("?")[0]
-        without_login = without_query.rpartition("@")[2]
-        return f"the MCP server {without_login}"
+        host = urlsplit(self.url).netloc.rpartition("@")[2]
+        return f"the MCP server {host}"
 
 
 class ServerGone(ConnectionError):
@@ -94,27 +101,114 @@ class ServerGone(ConnectionError):
         self.asked = asked
 
 
+@dataclass(slots=True)
+class _Exchange:
+    """What the HTTP client has observed of one request or handshake. The SDK's errors do not carry the status.
+
+    Attributes:
+        status: The status of the latest message, or 0 if there is none.
+        in_session: Whether that message carried a session id.
+        delivered: The number of messages that were sent and not turned away. None if nothing was observed.
+        auth_error: The kind of error that the `auth` object raised, without its text, which may quote a secret.
+    """
+
+    status: int = 0
+    in_session: bool = False
+    delivered: int | None = None
+    auth_error: str = ""
+
+    @property
+    def has_expired(self) -> bool:
+        return self.status == 404 and self.in_session
+
+    def refusal(self, server: McpServer) -> str:
+        """Return the message for credentials that were refused or could not be obtained, or an empty string."""
+        if self.status == 401:
+            fault = "did not accept the credentials (HTTP 401). Pass valid ones to mcp_tools, as headers= or auth="
+        elif self.status == 403:
+            fault = "denied access (HTTP 403). Grant the permission, or pass other credentials to mcp_tools"
+        elif self.auth_error:
+            fault = "needs credentials. Check the auth= of mcp_tools and its authorization server"
+        else:
+            return ""
+        cause = f" The auth object raised {self.auth_error}." if self.auth_error else ""
+        return f"{server.name} {fault}.{cause}"
+
+
+# The SDK sends each message in the context of its caller, so concurrent calls do not see each other's responses.
+_exchange: contextvars.ContextVar[_Exchange] = contextvars.ContextVar("mcp_exchange")
+
+
+def _is_message(request: Request) -> bool:
+    """Tell a message to the MCP server from a resumed stream or a token request, by what the protocol requires."""
+    return request.method == "POST" and "text/event-stream" in request.headers.get("accept", "")
+
+
+class _ObservingClient(AsyncClient):
+    """An HTTP client that notes in the caller's `_Exchange` what became of each message."""
+
+    def __init__(self, server: McpServer) -> None:
+        hooks = {"request": [self._note_request], "response": [self._note_response]}
+        super().__init__(headers=dict(server.headers), auth=server.auth, timeout=_TIMEOUT, event_hooks=hooks)
+
+    async def send(self, request: Request, **options: Any) -> Response:
+        exchange = _exchange.get()
+        exchange.delivered = exchange.delivered or 0
+        try:
+            return await super().send(request, **options)
+        except Exception as error:
+            if self.auth is None or isinstance(error, RequestError):
+                raise
+            reason = f" ({error.reason})" if isinstance(error, OAuthError) else ""
+            exchange.auth_error = type(error).__name__ + reason
+            # Any other type would close the connection, and with it the other calls in flight.
+            raise RequestError(exchange.auth_error) from None
+
+    async def _note_request(self, request: Request) -> None:
+        if _is_message(request):
+            exchange = _exchange.get()
+            exchange.status = 0
+            exchange.in_session = "mcp-session-id" in request.headers
+            exchange.delivered = (exchange.delivered or 0) + 1
+
+    async def _note_response(self, response: Response) -> None:
+        if _is_message(response.request):
+            exchange = _exchange.get()
+            exchange.status = response.status_code
+            if exchange.delivered and (exchange.has_expired or exchange.status in (307, 308, 401, 403)):
+                exchange.delivered -= 1
+
+
 @asynccontextmanager
-async def connected(server: McpServer) -> AsyncGenerator[Client]:
-    """Open a connection owned by the current task. Raises `ServerGone` if the server does not start or respond."""
+async def _connected(server: McpServer) -> AsyncGenerator[Client]:
+    """Open a connection owned by the current task. Raises `ServerGone` or `NotStarted`, as `Link.ask` does."""
+    exchange = _Exchange()
+    _exchange.set(exchange)
     with tempfile.TemporaryFile("w+", encoding="utf-8", errors="replace") as stderr:
         async with AsyncExitStack() as stack:
             try:
-                async with asyncio.timeout(_CONNECT_SECONDS):
+                async with asyncio.timeout(_CONNECT_SECONDS if server.auth is None else _LOGIN_SECONDS):
                     client = await stack.enter_async_context(await _client(server, stderr, stack))
-            except Exception as error:
+            except Exception as error:  # noqa: BLE001 - it is not chained, because it may quote a header or the URL
+                refusal = exchange.refusal(server)
+                if refusal:
+                    raise NotStarted(refusal) from None
                 stderr.seek(0)
-                # anyio wraps errors in exception groups.
                 why = stderr.read()[-_STDERR_CHARS:].strip() or _innermost(error)
-                raise ServerGone(f"{server.name} is not responding: {why}", asked=False) from error
+                if exchange.status >= 300:
+                    why = f"HTTP {exchange.status}. Check its URL, and that it is running."
+                raise ServerGone(f"{server.name} is not responding: {why}", asked=False) from None
             yield client
 
 
 async def _client(server: McpServer, stderr: IO[str], stack: AsyncExitStack) -> Client:
     if server.command:
-        return Client(_stdio_transport(server, stderr))
-    requests = await stack.enter_async_context(AsyncClient(headers=dict(server.headers), timeout=_TIMEOUT))
-    return Client(streamable_http_client(server.url, http_client=requests))
+        transport = _stdio_transport(server, stderr)
+    else:
+        requests = await stack.enter_async_context(_ObservingClient(server))
+        transport = streamable_http_client(server.url, http_client=requests, keep_open_on_network_error=True)
+    # To validate a result, the SDK lists the tools after the call. If that failed, the result would be lost.
+    return Client(transport, validate_tool_results=False)
 
 
 @asynccontextmanager
@@ -126,88 +220,136 @@ async def _stdio_transport(server: McpServer, stderr: IO[str]) -> AsyncGenerator
         yield streams
 
 
-class Link:
-    """A connection to one server, shared within an event loop."""
+class _Session:
+    """One connection to a server. Once it is retired, it takes no new calls, and closes after those in flight."""
 
     def __init__(self, server: McpServer) -> None:
         self._server = server
-        self._client: asyncio.Future[Client] | None = None
-        self._owner: asyncio.Task[None] | None = None
+        self._calls = 0
+        self.is_retired = False
+        self._client: asyncio.Future[Client] = asyncio.get_running_loop().create_future()
+        # Use an empty context: the connection does not belong to the current run or trace span.
+        self._owner = asyncio.create_task(self._own(), name=server.name, context=contextvars.Context())
 
-    async def ask(self, request: Callable[[Client], Awaitable[T]], *, again: bool) -> T:
-        """Send a request, reconnecting first if necessary.
+    @property
+    def is_over(self) -> bool:
+        return self.is_retired or self._owner.done()
 
-        Args:
-            again: The request is idempotent and may be resent if the server disconnects.
-
-        Raises:
-            ServerGone: The server is unreachable, or disconnected during the request.
-            MCPError: The server rejected the request.
-        """
-        for last in (False, True):
-            reused = self._client is not None
-            client = await self._connected()
-            if reused and not again and not await self._is_alive(client):
-                continue  # the request has not been sent yet
-            try:
-                return await request(client)
-            except MCPError as error:
-                if error.code != CONNECTION_CLOSED:
-                    raise
-                self._drop()
-                if last or not (again and reused):
-                    raise ServerGone(f"{self._server.name} disconnected during the request", asked=True) from error
-        raise ServerGone(f"{self._server.name} disconnected again before the request was sent", asked=False)
-
-    async def _is_alive(self, client: Client) -> bool:
-        """Probe an idle connection, so that an at-most-once request is not sent to a server that is already dead."""
-        try:
-            await client.list_tools(cache_mode="refresh")
-        except MCPError as error:
-            if error.code == CONNECTION_CLOSED:
-                self._drop()
-                return False
-        return True
-
-    async def _connected(self) -> Client:
-        if self._client is None:
-            self._client = asyncio.get_running_loop().create_future()
-            # Use an empty context: the connection does not belong to the current run or trace span.
-            own = contextvars.Context()
-            self._owner = asyncio.create_task(self._own(self._client), name=self._server.name, context=own)
-        try:
-            return await asyncio.shield(self._client)
-        except ServerGone:
-            self._client = None
-            raise
-
-    async def _own(self, ready: asyncio.Future[Client]) -> None:
+    async def _own(self) -> None:
         """Hold the connection until cancelled. The task that opens a connection must also close it."""
         try:
-            async with connected(self._server) as client:
-                ready.set_result(client)
+            async with _connected(self._server) as client:
+                self._client.set_result(client)
                 await asyncio.Event().wait()
+        except (ServerGone, NotStarted) as error:
+            self._client.set_exception(error)
+
+    async def ask(self, request: Callable[[Client], Awaitable[T]], *, again: bool) -> T:
+        was_open = self._client.done()
+        self._calls += 1
+        try:
+            await asyncio.shield(self._client)
+            if was_open and not again:
+                await self._probe()
+            return await self._send(request, lost_on_400=was_open and again)
+        finally:
+            self._calls -= 1
+            if self.is_retired and not self._calls:
+                self._owner.cancel()
+
+    async def _probe(self) -> None:
+        """Probe an idle connection, so that an at-most-once request is not sent to a server that is already dead."""
+        try:
+            with suppress(MCPError):  # an error is an answer too
+                await self._send(lambda client: client.list_tools(cache_mode="refresh"), lost_on_400=True)
         except ServerGone as gone:
-            if not ready.done():
-                ready.set_exception(gone)
+            gone.asked = False
+            raise
 
-    def _drop(self) -> None:
-        if self._owner is not None:
-            self._owner.cancel()
-        self._client = self._owner = None
+    async def _send(self, request: Callable[[Client], Awaitable[T]], *, lost_on_400: bool) -> T:
+        """Send one request, and retire the session if the request shows it to be lost.
+
+        Args:
+            lost_on_400: Take HTTP 400 for an unknown session, as many servers answer after a restart. Unlike 404, it
+                does not prove that the request was ignored.
+        """
+        exchange = _Exchange()
+        token = _exchange.set(exchange)
+        try:
+            return await request(self._client.result())
+        except MCPError as error:
+            asked = exchange.delivered != 0
+            refusal = exchange.refusal(self._server)
+            if refusal and not asked:
+                raise NotStarted(refusal) from None
+            is_forgotten = exchange.has_expired or (lost_on_400 and exchange.in_session and exchange.status == 400)
+            is_diverted = 300 <= exchange.status < 400  # the SDK's message would quote the URL
+            is_lost_by_proxy = names_interruption(f"HTTP {exchange.status}")
+            if is_forgotten or is_diverted or is_lost_by_proxy or exchange.status in (401, 403):
+                fault = f"did not complete the request (HTTP {exchange.status})"
+            elif error.code == CONNECTION_CLOSED:
+                fault = "disconnected during the request"
+            else:
+                raise
+            self.is_retired = True
+            raise ServerGone(f"{self._server.name} {fault}", asked=asked) from None
+        finally:
+            _exchange.reset(token)
+
+    async def aclose(self) -> None:
+        self._owner.cancel()
+        await asyncio.wait([self._owner])
 
 
-_links: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[McpServer, Link]] = WeakKeyDictionary()
+class Link:
+    """The current session with one server, shared within an event loop."""
+
+    def __init__(self, server: McpServer) -> None:
+        self._server = server
+        self._session: _Session | None = None
+
+    async def ask(self, request: Callable[[Client], Awaitable[T]], *, again: bool) -> T:
+        """Send a request. If the session turns out to be lost, send it once more in a new one, unless it may have run.
+
+        Args:
+            again: The request is idempotent, so it is resent even if it may have run.
+
+        Raises:
+            ServerGone: The server is unreachable, or the session was lost during the request.
+            NotStarted: The server refused the credentials, or the `auth` object could not provide any.
+            MCPError: The server rejected the request.
+        """
+        session = self._current()
+        try:
+            return await session.ask(request, again=again)
+        except ServerGone as gone:
+            if not session.is_retired or (gone.asked and not again):
+                raise
+        return await self._current().ask(request, again=again)
+
+    def _current(self) -> _Session:
+        if self._session is None or self._session.is_over:
+            self._session = _Session(self._server)
+        return self._session
+
+    async def aclose(self) -> None:
+        if self._session is not None:
+            await self._session.aclose()
+
+
+_links: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[tuple[McpServer, int], Link]] = WeakKeyDictionary()
 
 
 def link(server: McpServer) -> Link:
     """Return this event loop's shared connection to `server`."""
-    return _links.setdefault(asyncio.get_running_loop(), {}).setdefault(server, Link(server))
+    return _links.setdefault(asyncio.get_running_loop(), {}).setdefault((server, id(server.auth)), Link(server))
 
 
 def _innermost(error: BaseException) -> str:
-    while isinstance(error, BaseExceptionGroup):
+    while isinstance(error, BaseExceptionGroup):  # anyio wraps errors in exception groups
         error = cast("BaseExceptionGroup[BaseException]", error).exceptions[0]
+    if isinstance(error.__cause__, ConnectError):
+        error = error.__cause__
     return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
 
 

@@ -8,6 +8,7 @@ import hashlib
 import re
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing
 from typing import TYPE_CHECKING, cast
 
 from pydantic import JsonValue
@@ -24,6 +25,8 @@ from agentbook.durable.journal.error_outcomes import names_interruption
 from agentbook.durable.journal.records import Replay
 
 if TYPE_CHECKING:
+    from httpx2 import Auth
+    from mcp import Client
     from mcp_types import Tool as RemoteTool
 
     from agentbook.agents.mcp.connecting import McpServer
@@ -142,11 +145,12 @@ def mcp_tools(
     env: Mapping[str, str] | None = None,
     cwd: str | None = None,
     headers: Mapping[str, str] | None = None,
+    auth: Auth | None = None,
 ) -> list[Tool[..., object]]:
     """Return the tools of an MCP server, for use in an agent.
 
     The tool list is fetched immediately. The tools share one connection, which is opened on the first call, reopened if
-    the server exits, and closed with the book.
+    the server exits or its session expires, and closed with the book.
 
     Tools that the server marks as read-only are ``safe``: they run again after a crash, and need no approval in a
     fork. All others are ``unsafe`` (at-most-once). If you do not trust the annotations, pass ``replay="unsafe"``.
@@ -163,10 +167,12 @@ def mcp_tools(
         env: Environment variables for the server process, in addition to basics such as PATH and HOME.
         cwd: The working directory of the server process.
         headers: Headers for every HTTP request, such as ``{"Authorization": …}``. They are never journaled.
+        auth: An ``httpx2.Auth`` that obtains and refreshes tokens, such as the MCP SDK's ``ClientCredentialsAuth`` or
+            ``BrowserAuth``. Only for a URL.
 
     Raises:
         MissingExtra: The ``mcp`` extra is not installed.
-        ConfigError: The server is unreachable, or lacks a tool named in the arguments.
+        ConfigError: The server is unreachable, refuses the credentials, or lacks a tool named in the arguments.
 
     Example:
         >>> from agentbook import Agent, mcp_tools
@@ -174,6 +180,8 @@ def mcp_tools(
         >>> agent = Agent("clerk", model="openai:gpt-6.1-terra", tools=[*shop])
     """
     try:
+        from httpx2 import Auth
+
         from agentbook.agents.mcp.connecting import McpServer, ServerGone
     except ModuleNotFoundError as missing:
         raise MissingExtra("mcp_tools", "mcp") from missing
@@ -190,16 +198,20 @@ def mcp_tools(
         url = server
     else:
         raise ConfigError(f"{server!r} is not an HTTP URL. Pass a command as a list: mcp_tools({server.split()!r})")
+    if auth is not None and not url:
+        raise ConfigError("auth= needs a server with a URL. Pass the credentials of a command in env=.")
+    if not isinstance(cast("object", auth), Auth | None):
+        raise ConfigError(f"Invalid auth=: expected an httpx2.Auth, got {type(auth)}. Pass a fixed token in headers=.")
     variables = tuple((env or {}).items())
     stripped_headers = tuple((name, text.strip()) for name, text in (headers or {}).items())
-    where = McpServer(command=command, url=url, cwd=cwd, env=variables, headers=stripped_headers)
+    where = McpServer(command=command, url=url, cwd=cwd, env=variables, headers=stripped_headers, auth=auth)
 
     try:
         # Use a separate thread, because in a notebook this one already runs an event loop.
         with ThreadPoolExecutor(1) as aside:
             found = aside.submit(lambda: asyncio.run(_list_tools(where))).result()
-    except ServerGone as gone:
-        raise ConfigError(str(gone)) from gone
+    except (ServerGone, NotStarted) as error:
+        raise ConfigError(str(error)) from error
 
     names = {listed.name for listed in found}
     by_name: Mapping[str, Replay] = replay if isinstance(replay, Mapping) else {}
@@ -229,17 +241,21 @@ def mcp_tools(
 
 
 async def _list_tools(server: McpServer) -> list[RemoteTool]:
-    from agentbook.agents.mcp.connecting import connected
+    from agentbook.agents.mcp.connecting import Link
 
+    async with aclosing(Link(server)) as link:
+        return await link.ask(_read_pages, again=True)
+
+
+async def _read_pages(client: Client) -> list[RemoteTool]:
     found: list[RemoteTool] = []
-    async with connected(server) as client:
-        cursor: str | None = None
-        for _ in range(_MAX_PAGES):
-            page = await client.list_tools(cursor=cursor)
-            found += page.tools
-            cursor = page.next_cursor
-            if cursor is None:
-                break
+    cursor: str | None = None
+    for _ in range(_MAX_PAGES):
+        page = await client.list_tools(cursor=cursor)
+        found += page.tools
+        cursor = page.next_cursor
+        if cursor is None:
+            break
     return found
 
 
