@@ -244,6 +244,8 @@ def test_every_class_that_a_page_mentions_is_public():
         "Authorization",
         "Origin",
         "EventSource",
+        "BrowserAuth",
+        "ClientCredentialsAuth",
         "ApprovalRequired",
         "CallDeferred",
         "UsageLimits",
