@@ -12,7 +12,7 @@ from agentbook.agents.authoring.tools import Tool
 from agentbook.base.errors import ConfigError
 from agentbook.base.state import folders
 from agentbook.base.state.values import Packed, Pickler, digest_of, pack
-from agentbook.durable.journal import state_store
+from agentbook.durable.journal import state_store, trust
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.state_fold import Values, changes_between
@@ -88,6 +88,7 @@ class InitialState:
             if not self._is_checked:
                 await asyncio.to_thread(self.check, redactor)
             await state_store.store(connection, run, objects)
+        await trust.mark_values(connection, self.values)
         return self.digest
 
     async def edits_since(self, connection: Connection, run: RunSnapshot) -> list[str]:

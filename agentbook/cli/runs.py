@@ -180,22 +180,26 @@ def resume(
     runs: Annotated[list[str] | None, typer.Argument(metavar="RUN…", help="One or more run ids.")] = None,
     all: Annotated[bool, typer.Option("--all", help="Resume every matching run that needs no decision.")] = False,  # noqa: A002 - the option's name
     force: Force = False,
+    trusted: Annotated[bool, typer.Option("--trusted", help="First trust all code in this copy of a book.")] = False,
     *,
     options: ResumeFilters,
     json: Annotated[bool, typer.Option("--json", help="With --all, print the report as JSON.")] = False,
 ) -> None:
     """Resume runs that no live process holds. Exit 1 if one of them is damaged, or fails to resume with --all."""
-    if options.selects_all(all, one_run=bool(runs) or force):
+    selects_all = options.selects_all(all, one_run=bool(runs) or force)
+    if not (selects_all or runs):
+        raise UsageError("Specify the runs: `agentbook resume RUN`, or `agentbook resume --all`.")
+    if trusted:
+        book.trust()
+    if selects_all:
         report = book.core.service.call(operations.resume_all, book.core, options)
         if json:
             as_json(report)
         else:
             say_lines(report)
         raise typer.Exit(BAD_NEWS if report.failed else 0)
-    if not runs:
-        raise UsageError("Specify the runs: `agentbook resume RUN`, or `agentbook resume --all`.")
     damaged = None
-    for run in runs:
+    for run in runs or ():
         try:
             say(execute(book.get(run), operations.resume, dict(options), force=force).text)
         except JournalTruncated as damage:  # the other runs are still resumed

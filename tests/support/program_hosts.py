@@ -173,6 +173,9 @@ class World:
     async def book_id(self):
         return "0" * 16
 
+    async def copy_id(self):
+        return ""
+
     async def _nothing(self, *_, **__):
         """Do nothing: no other process listens or fetches, and no message needs to be removed."""
 

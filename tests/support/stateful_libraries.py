@@ -60,7 +60,7 @@ TOOLS = [note, recall, look, pay]
 def _planned(plan: str, replies: int) -> list[list[str]]:
     """Return the name and text of each call in the next reply."""
     remaining = plan.split()[replies:]
-    return [call.split(":") for call in remaining[0].split("+")] if remaining else []
+    return [call.split(":", 1) for call in remaining[0].split("+")] if remaining else []
 
 
 def _arguments(name: str, text: str) -> dict[str, str]:

@@ -22,6 +22,7 @@ from agentbook.base.errors import (
 )
 from agentbook.durable.calls import gate
 from agentbook.durable.calls.positional.approvals import REFUSED
+from agentbook.durable.journal import trust
 from agentbook.durable.journal.approval_requests import (
     INTERRUPTED,
     CodeDecision,
@@ -109,8 +110,10 @@ class SessionApprovals:
         elif question is None:
             permission = self._decide_code_call(name, call).permission
             if permission is not None:
-                self._permissions[name] = permission
-                return None
+                if await self._steps.on_run_loop(trust.is_trusted, self._run.journal.writer.connection, permission):
+                    self._permissions[name] = permission
+                    return None
+                reason = f"{reason} {trust.FOREIGN_PERMISSION}".strip()
         id_ = approval_id(self._run.step_key(name))
         prompt = question.prompt if question else approval_prompt(call.name, as_json(call.input), reason)
         code = CodeApproval(call.name, held=repetition is not None) if name in self._code_calls else None

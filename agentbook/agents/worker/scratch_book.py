@@ -48,6 +48,9 @@ class ScratchBook:
     async def book_id(self) -> str:
         return "0" * 16
 
+    async def copy_id(self) -> str:
+        return ""
+
     async def publish(self, subject: str, data: bytes, *, expect: int | None = None, **_: object) -> Ack:
         creates_run = expect == 0 and subject.startswith(self.names.run(""))
         if creates_run and await self.last(RUNS, subject) is not None:

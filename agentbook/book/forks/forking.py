@@ -28,7 +28,7 @@ from agentbook.book.starting import Starter, check_startable
 from agentbook.book.tries import note_fork
 from agentbook.durable.calls.named.step_functions import in_thread
 from agentbook.durable.calls.provenance import provenance_of
-from agentbook.durable.journal import state_store
+from agentbook.durable.journal import state_store, trust
 from agentbook.durable.journal.payloads import store_value
 from agentbook.durable.journal.records import Redactions
 from agentbook.durable.journal.redaction_notices import redactions_of
@@ -38,8 +38,6 @@ from agentbook.durable.runs.timers import now_of
 from agentbook.history.calls import Call
 from agentbook.history.run_history import History
 from agentbook.history.story import call_tree
-
-_MODULE_SUFFIXES = (".py", ".pyw", ".pyc", ".so", ".pyd")
 
 
 async def fork(
@@ -235,6 +233,10 @@ class _NewFork:
                 self._check_from_file(changes)
         await state_store.keep_initial(connection, run, initial_state, read)
         await state_store.keep(connection, run, values, read)
+        if self._change.trusted:
+            await trust.mark_values(connection, await state_store.initial_values(connection, initial_state))
+            for call in frozen.calls:
+                await trust.mark_values(connection, call.changed or {})
 
     def _check_from_file(self, values: Mapping[str, StoredValue | None]) -> None:
         """Refuse a file's invalid names, and its code that the Python tool would load without showing it."""
@@ -242,9 +244,7 @@ class _NewFork:
             folders.check_name(name)
             if value is None or self._change.trusted:
                 continue
-            # A module in the working directory takes the place of a library. A fork of this fork may add the tool.
-            is_module = name.startswith(folders.FILE) and name.lower().endswith(_MODULE_SUFFIXES)
-            if value.form == "pickle" or is_module:
+            if trust.is_code(name, value):  # also without the Python tool, which a fork of this fork may add
                 raise UsageError(
                     f"The state of run {self._was.run} has pickles or modules, such as {name!r}, and a fork would run "
                     "their code without showing it. If you trust the file's author, pass trusted=True (in a shell, "

@@ -29,10 +29,18 @@ class RecordedState(Mapping[str, Any]):
         ...     return run.state["df"], run.state_at("2.1")["df"]
     """
 
-    def __init__(self, values: Values, fetch: Callable[[Iterable[StoredValue]], Objects], *, is_trusted: bool) -> None:
+    def __init__(
+        self,
+        values: Values,
+        fetch: Callable[[Iterable[StoredValue]], Objects],
+        *,
+        is_trusted: bool,
+        why_not_load: Callable[[Values], str | None] = lambda _: None,
+    ) -> None:
         self._values = values
         self._fetch = fetch
         self._is_trusted = is_trusted
+        self._why_not_load = why_not_load
 
     def __getitem__(self, name: str) -> Any:
         stored = self._stored(name)
@@ -75,8 +83,14 @@ class RecordedState(Mapping[str, Any]):
         """Return a value that is stored as a pickle, such as a fitted model. **This can run any code of its author.**
 
         It needs the versions of Python and of the libraries that stored the value.
+
+        Raises:
+            UsageError: The pickle came with a copied or restored book, and you have not called `Book.trust`.
         """
         stored = self._stored(name)
+        reason = stored.form == "pickle" and self._why_not_load({name: stored})
+        if reason:
+            raise UsageError(f"{reason} If you trust the book's author, call book.trust() first.")
         return unpickle(name, stored, self._fetch([stored]))
 
     def save(self, folder: str | os.PathLike[str]) -> Path:

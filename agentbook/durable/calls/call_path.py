@@ -15,12 +15,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import Generic, NamedTuple, TypeVar
 
-from agentbook.base.errors import Signal
+from agentbook.base.errors import HaltSignal, Signal
 from agentbook.durable.calls import effect_keys
 from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.debugging import failure_listeners
 from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.holds import Hold
+from agentbook.durable.journal import trust
 from agentbook.durable.journal.fenced_writer import Before, Writer
 from agentbook.durable.journal.records import Resolution
 
@@ -91,6 +92,10 @@ class DurableCall(ABC, Generic[Outcome]):
         if self.is_answered or self.is_resumed():
             return await self.start()
         # This is a new start of the function. To delay it, return a `Hold` here.
+        key = self.key_if_code()
+        distrust = key and await trust.why_not_start(self.writer, key, self.name, uses_state=self.policy.state)
+        if distrust:
+            return Hold(signals=(HaltSignal(self.writer.place.run, distrust),))
         effect = self.effect_to_take()
         if effect is None:
             return await self.start()
@@ -152,6 +157,10 @@ class DurableCall(ABC, Generic[Outcome]):
     @abstractmethod
     def was_interrupted(self) -> bool:
         """Return whether the call has started before, and may have had its effect."""
+
+    @abstractmethod
+    def key_if_code(self) -> str | None:
+        """Return the call's key if its tool runs code, as `Tool.runs_code` says."""
 
     @abstractmethod
     def effect_to_take(self) -> Effect | None:

@@ -15,7 +15,7 @@ from agentbook.base.state import folders
 from agentbook.base.state.values import Objects, Packed, pack, unpack
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.scopes import Scope
-from agentbook.durable.journal import state_store
+from agentbook.durable.journal import state_store, trust
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.records import Changes
 from agentbook.durable.journal.state_fold import Values, changes_between
@@ -158,6 +158,7 @@ class StateScope(Scope):
             if may_not_repeat:
                 raise OutcomeUnknown(f"{RETURNED_BUT}{error}. {UNCHANGED}") from error
             raise UsageError(f"{error}. {UNCHANGED}") from error
+        await trust.mark_values(self.writer.connection, changes)
         self._output.changed = changes
 
     def _changes(self, in_use: dict[str, Any]) -> tuple[Changes, Objects]:

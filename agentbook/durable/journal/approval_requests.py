@@ -115,7 +115,7 @@ def decide_code_call(facts: Facts, key: str, tool: str, interrupted: int | None,
 
 
 def _permission(facts: Facts, tool: str, since: int) -> str | None:
-    for id_, answer in facts.answers.items():
+    for id_, answer in reversed(facts.answers.items()):  # in a copy of the book, the latest may be the user's own
         is_own = answer.source is None and answer.seq > since
         if is_own and answer.value == FOR_RUN and facts.questions[id_].code_tool == tool:
             return id_

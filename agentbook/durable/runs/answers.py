@@ -20,7 +20,7 @@ from agentbook.base.ids import check_any_run_id, root_of, run_of, step_key, subj
 from agentbook.base.notices import how_to_answer
 from agentbook.durable.calls.named.step_functions import check_name
 from agentbook.durable.calls.tool_call_types import SubmittedAnswer
-from agentbook.durable.journal import resolutions
+from agentbook.durable.journal import resolutions, trust
 from agentbook.durable.journal.approval_requests import approval_id, key_of_approval, subject_of_approval, verdict
 from agentbook.durable.journal.effect_ledger import has_holder
 from agentbook.durable.journal.records import Question, Resolution, StepRuling, timestamp
@@ -84,6 +84,8 @@ async def answer(
     if snapshot.ended:
         raise RunEnded(f"Cannot answer: run {run} is already {snapshot.status}.")
     await _check_answer(connection, snapshot, question, value, amendment, redactor)
+    if key_of_approval(question) is not None:
+        await trust.mark(connection, question)
     stored, created = await inputs.submit(
         connection,
         run,

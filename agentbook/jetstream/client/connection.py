@@ -29,6 +29,7 @@ from urllib.parse import SplitResult, unquote, urlsplit
 
 from agentbook.base.clock import TICK, Clock
 from agentbook.base.errors import ConfigError, JournalUnavailable, ServerError
+from agentbook.base.ids import text_token
 from agentbook.base.settings import Settings
 from agentbook.jetstream.client import reading
 from agentbook.jetstream.client.consumers import DurableConsumer, has_leader
@@ -50,7 +51,7 @@ from agentbook.jetstream.client.refusals import (
     Undecided,
 )
 from agentbook.jetstream.client.requests import Api, Requests
-from agentbook.jetstream.client.streams import MEMO, TIMERS, Blobs, Names, layout, read_book_id
+from agentbook.jetstream.client.streams import BOOK_ID, MEMO, TIMERS, Blobs, Names, layout, notes, read_book_id
 from agentbook.jetstream.client.streams import provision as provision_streams
 from agentbook.jetstream.client.transport import ConnectFailed, Inbox, Subscription, Transport
 
@@ -146,6 +147,7 @@ class Connection:
         self.clock: Clock = api.outages.clock
         self.clock_sync = ClockSync(api, self.names)
         self._book_id = ""
+        self._copy_id: str | None = None
         self._durables: dict[tuple[str, str], DurableConsumer] = {}
         self.effect_salt = b""
         self.on_close: list[Callable[[], Awaitable[None]]] = []
@@ -155,6 +157,13 @@ class Connection:
         if not self._book_id:
             self._book_id = await read_book_id(self)
         return self._book_id
+
+    async def copy_id(self) -> str:
+        """Return an id of a copied or restored book that its sender cannot know. It is empty for an original."""
+        if self._copy_id is None:
+            is_copy = self.target.is_foreign or BOOK_ID in await notes(self)
+            self._copy_id = text_token(await self.book_id() + self.target.folder_id) if is_copy else ""
+        return self._copy_id
 
     async def read_clock(self) -> datetime:
         """Synchronize `server_clock` with the server that fires the timers, and return the current time."""

@@ -61,6 +61,7 @@ class Target:
         url: Comma-separated ``scheme://host:port`` addresses, without credentials.
         fingerprint: The SHA-256 digest of the only certificate that the embedded server may present.
         folder_id: Identifies the embedded server's folder. A folder that has come from elsewhere gets a new one.
+        is_foreign: True if the embedded server's store is not known to have been created in that folder.
         lease: The embedded server's lease, which tracks its current address and any failure.
     """
 
@@ -71,6 +72,7 @@ class Target:
     embedded: bool = False
     fingerprint: str | None = None
     folder_id: str = ""
+    is_foreign: bool = False
     lease: ServerLocator | None = field(default=None, repr=False, compare=False)
 
     @property

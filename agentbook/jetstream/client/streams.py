@@ -240,7 +240,7 @@ def layout(book: Names) -> dict[str, Json]:
 
 
 def _properties(book: Names, base: str) -> Json:
-    """Return a stream's required configuration. ACCESS is not in `layout`, because only a gateway needs it."""
+    """Return a stream's required configuration. ACCESS is not in `layout`, because most books never need it."""
     if base != ACCESS:
         return layout(book)[base]
     return {"subjects": [book.subject("access", ">")], **_KEPT, **_NEWEST, "allow_direct": True, "allow_msg_ttl": True}

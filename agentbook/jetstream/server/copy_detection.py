@@ -36,6 +36,7 @@ class _Identity(NamedTuple):
     host: str
     birth: int | None
     copy: Copy | None
+    is_foreign: bool
 
 
 def copy_in(folder: Folder) -> Copy | None:
@@ -52,6 +53,12 @@ def folder_id(folder: Folder) -> str:
     return identity.id if identity else ""
 
 
+def is_foreign(folder: Folder) -> bool:
+    """Return whether the store may have come from elsewhere. Unlike `copy_in`, this is True unless it is disproved."""
+    identity = _read(folder)
+    return identity is None or identity.is_foreign
+
+
 def recognise(folder: Folder) -> None:
     """Record the folder's location, and mark the folder if it is a copy. The caller must hold the folder's lock.
 
@@ -63,7 +70,8 @@ def recognise(folder: Folder) -> None:
     try:
         with os.fdopen(system.create_private(draft), "w", encoding="utf-8") as file:
             path = str(folder.path.resolve())
-            identity = _Identity(secrets.token_hex(8), path, socket.gethostname(), system.birth(draft), None)
+            host = socket.gethostname()
+            identity = _Identity(secrets.token_hex(8), path, host, system.birth(draft), None, folder.store.exists())
             if last is not None:
                 identity = _successor(folder, last, identity, draft)
             json.dump(identity._asdict(), file)
@@ -84,7 +92,9 @@ def _successor(folder: Folder, last: _Identity, new: _Identity, draft: Path) -> 
         has_stayed = (last.path, last.host) == (new.path, new.host)
     else:
         has_stayed = last.birth == system.birth(folder.identity_file)
-    return new._replace(id=last.id if has_stayed else new.id, copy=last.copy)
+    if has_stayed:
+        return new._replace(id=last.id, copy=last.copy, is_foreign=last.is_foreign)
+    return new._replace(copy=last.copy)
 
 
 def _copied(folder: Folder, last: _Identity, draft: Path) -> str | None:
@@ -125,7 +135,8 @@ def _read(folder: Folder) -> _Identity | None:
             copy = None
     match data:
         case {"id": str(own_id), "path": str(path), "host": str(host), "birth": int() | None as birth}:
-            return _Identity(own_id, path, host, birth, copy) if _ID.fullmatch(own_id) else None
+            identity = _Identity(own_id, path, host, birth, copy, bool(data.get("is_foreign")))
+            return identity if _ID.fullmatch(own_id) else None
         case _:
             return None
 

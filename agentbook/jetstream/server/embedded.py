@@ -423,6 +423,7 @@ def _target(answer: Answer) -> Target:
         embedded=True,
         fingerprint=answer["fingerprint"],
         folder_id=answer["folder_id"],
+        is_foreign=answer.get("is_foreign", False),
     )
 
 

@@ -156,6 +156,7 @@ class Supervisor:
         self._taken_down = False
         self._stopping = False
         self._folder_id = copy_detection.folder_id(folder)
+        self._is_foreign = copy_detection.is_foreign(folder)
         self._private = folder.private_folder()
         self._withdraw_contact()  # a killed supervisor may have left one
         self._clients = _Clients(self._answer)
@@ -291,6 +292,7 @@ class Supervisor:
             "password": login.password,
             "fingerprint": login.fingerprint,
             "folder_id": self._folder_id,
+            "is_foreign": self._is_foreign,
             "durability": self._durability,
             "leases": self._clients.leases(),
             "restarts": self._restarts,

@@ -543,6 +543,12 @@ class DurableStep(DurableCall[StepOutcome]):
             return None
         return recorded_outcome(step.final_record, self.call)
 
+    def key_if_code(self) -> str | None:
+        described = self.call.described
+        if described is None or not described.role.runs_code:
+            return None
+        return step_key(self.writer.place.run, self.writer.place.step, self.call.name)
+
     def effect_to_take(self) -> Effect | None:
         if self.call.effect is None or self._stop_reason():
             return None

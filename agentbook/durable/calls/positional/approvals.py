@@ -23,7 +23,7 @@ from agentbook.durable.calls.gate import AskApproval, Execute, NewToolCall, Use,
 from agentbook.durable.calls.holds import Hold
 from agentbook.durable.calls.journal_port import JournalPort
 from agentbook.durable.calls.tool_call_types import Answers, PreparedCall, SubmittedAnswer, ToolCall
-from agentbook.durable.journal import approval_requests, replay_by_position
+from agentbook.durable.journal import approval_requests, replay_by_position, trust
 from agentbook.durable.journal.approval_requests import CodeDecision
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.records import Answer
@@ -129,9 +129,14 @@ class Approvals:
             return await self._apply_answer(prepared, key, intent, approval_requests.approval_id(key))
         approval = None
         repeat_check = None
+        permission = code.permission
+        if permission is not None and not await trust.is_trusted(self._journal.writer.connection, permission):
+            permission = None
         if intent is None:  # an intent proves that the tool's own rule has already passed the call
-            if prepared.policy.approve is not False and code.permission is None:
+            if prepared.policy.approve is not False and permission is None:
                 approval = await _required_approval(prepared)
+            if approval == "" and code.permission is not None:
+                approval = trust.FOREIGN_PERMISSION
             has_no_effect = prepared.policy.replay == "safe" and not prepared.durable
             if prepared.policy.on_unknown != "tell_model" and not has_no_effect:
                 repeat_check = partial(self._repeat_check, position, prepared, batch)
@@ -141,7 +146,7 @@ class Approvals:
             call = replace(call, siblings=[(other.name, other.input) for other in later])
         decision = await self._journal.admit(call)
         if isinstance(decision, Execute):
-            return Admitted(key, intent, None, code.permission)
+            return Admitted(key, intent, None, permission)
         if isinstance(decision, Use):
             return Admitted(key, intent, decision)
         if intent is None:

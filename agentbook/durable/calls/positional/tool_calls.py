@@ -255,6 +255,9 @@ class DurableToolCall(DurableCall[ToolOutcome]):
     def is_resumed(self) -> bool:
         return self._intent in self._runner.started
 
+    def key_if_code(self) -> str | None:
+        return self._key if self._prepared.runs_code else None
+
     def effect_to_take(self) -> Effect | None:
         if self._prepared.effect is None or self._intent is not None:
             return None
