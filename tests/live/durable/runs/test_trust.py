@@ -15,7 +15,17 @@ from support.stateful_libraries import ask_openai, pydantic_agent
 from typer.testing import CliRunner
 
 import agentbook
-from agentbook import Agent, RunHalted, ToolCall, UsageError, journaled, journaled_tools, python_tool
+from agentbook import (
+    Agent,
+    RunHalted,
+    ScriptedModel,
+    ToolCall,
+    UsageError,
+    journaled,
+    journaled_tools,
+    python_tool,
+    sub_agent,
+)
 from agentbook.base.settings import Settings
 from agentbook.cli.app import app
 from agentbook.jetstream.server import embedded
@@ -206,6 +216,24 @@ def test_stored_code_waits_for_trust_and_is_not_lost(folders, make, define, use)
     run.book.trust()
     run.resume()
     assert run.wait() == "42"
+
+
+def test_a_try_that_hands_a_pickle_to_a_sub_agent_waits_for_trust(folders):
+    helper = sub_agent("analyst", "Delegate.", analyst(approve=False))
+
+    def start(book, *calls):
+        model = ScriptedModel([ToolCall("python", {"code": "f=lambda:42"}), *calls, "Done."])
+        boss = Agent("boss", model=model, tools=[python_tool(approve=False), helper])
+        return book.start(boss, "go", cell="ask")
+
+    start(folders.open("theirs")).wait()
+
+    run = start(folders.copy("theirs", "mine"), ToolCall("analyst", {"input": "python:n=f()"}))
+
+    assert "came with this copy" in outcome(run)
+    run.book.trust()
+    run.resume()
+    assert (run.wait(), run.state["n"]) == ("Done.", 42)
 
 
 def test_only_the_pickles_that_came_with_the_copy_are_refused(folders):
