@@ -63,7 +63,7 @@ from agentbook.agents.worker.forks import ForkInterceptor, detached_context, ref
 from agentbook.agents.worker.turn import Turn
 from agentbook.base import codec
 from agentbook.base.codec.schemas import FOR_STAFF, validation_error
-from agentbook.base.credentials import CredentialFinder
+from agentbook.base.credentials import CredentialFinder, hide_servers
 from agentbook.base.differences import Difference, first_difference
 from agentbook.base.errors import (
     CancelSignal,
@@ -152,6 +152,7 @@ __all__ = [
     "entering_other_run",
     "failure_in",
     "first_difference",
+    "hide_servers",
     "is_recording",
     "is_replayed_code",
     "is_replaying",

@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import functools
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, cast
 from urllib.parse import unquote, unquote_plus
@@ -53,6 +53,7 @@ _TOKEN = re.compile(r"[\w.+/=~:-]+")
 _RANDOM = re.compile(r"(?=.*\d)(?=.*[A-Za-z])[\w.+/=~:-]{16,}(?<!\.[a-z]{3})")
 """A value that is neither a word nor the name of a file."""
 
+_SHORTEST_KEY = 16  # in the URL of an MCP server
 _SCHEME = re.compile(r"(bearer|basic|token|key|api-?key) +(\S+)", re.IGNORECASE)
 _URL = re.compile(r"([a-z][a-z0-9+.-]*://)(?:([^/?#\s]*)@)?([^?#\s]*)(?:\?([^#\s]*))?(#\S*)?", re.IGNORECASE)
 _LABEL = re.compile(r"[A-Za-z][\w.-]{0,39}", re.ASCII)
@@ -84,6 +85,8 @@ class CredentialFinder:
 
     def body(self, value: Any) -> Any:
         """Return plain JSON without its credentials. `value` is not changed."""
+        for holder, name in _server_fields(value):
+            self._note_address(name, holder[name])
         return self._walk(value, in_group=False, guesses=self._guesses)
 
     def fields(self, fields: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
@@ -217,6 +220,19 @@ class CredentialFinder:
             for name, value in re.findall(r"(?i)[?&]([\w-]*(?:sig|signature|token))=([^&#\s]+)", url):
                 self._takes(name, unquote_plus(value), guesses=True)
 
+    def _note_address(self, name: str, text: str) -> None:
+        """Collect the parts of an MCP server's URL that are long enough to be its key. An error may quote them."""
+        found = _URL.fullmatch(text)
+        if found is None:
+            return
+        _, _, place, query, _ = found.groups("")
+        if len(place.partition("/")[2]) >= _SHORTEST_KEY:
+            self._note(name, place)  # with the host, because a path alone may be ordinary text, such as a repository
+        random_words = filter(_RANDOM.fullmatch, re.findall(r"[A-Za-z0-9]+", text))
+        for part in (query, *random_words):
+            if len(part) >= _SHORTEST_KEY:
+                self._note(name, part)
+
     def _note(self, name: str, value: str) -> None:
         value = value.strip()
         words = _words(name)
@@ -235,6 +251,39 @@ class CredentialFinder:
             # The name is shown wherever the secret was, and a stranger may have chosen it.
             is_showable = _LABEL.fullmatch(name) and value not in name
             self.secrets.setdefault(value, name if is_showable else "credential")
+
+
+def hide_servers(value: Any) -> bool:
+    """Replace the URL, headers and token of each remote MCP server in plain JSON. Return True if there was any.
+
+    Whoever knows such a URL can often use the server, and nothing shows which URLs are public.
+    """
+    fields = list(_server_fields(value))
+    for holder, name in fields:
+        holder[name] = f"«redacted: {name}»"
+    return bool(fields)
+
+
+def _server_fields(value: Any, *, in_server: bool = False) -> Iterator[tuple[dict[str, Any], str]]:
+    """Yield the object and the name of each string that gives access to a remote MCP server."""
+    if isinstance(value, list) and value and not isinstance(value[0], int | float):  # not an embedding
+        for item in cast("list[Any]", value):
+            yield from _server_fields(item, in_server=in_server)
+    if not isinstance(value, dict):
+        return
+    fields = cast("dict[str, Any]", value)
+    if _is_schema(fields):
+        return
+    in_server = in_server or fields.get("type", fields.get("kind")) in ("mcp", "mcp_server")
+    for name, item in fields.items():
+        words = _words(name)
+        if in_server and isinstance(item, str) and (words.endswith("url") or names_credential(name)):
+            yield fields, name
+        elif in_server and isinstance(item, dict) and words.endswith("headers"):
+            headers = cast("dict[str, Any]", item)
+            yield from ((headers, header) for header in headers if isinstance(headers[header], str))
+        elif not _CONTENT.fullmatch(words) and words != "input":
+            yield from _server_fields(item, in_server=in_server or words == "mcp_servers")
 
 
 def names_credential(name: str) -> bool:

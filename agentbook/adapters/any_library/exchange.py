@@ -18,7 +18,7 @@ from agentbook.adapters.any_library.offered_tools import journaled_names
 from agentbook.adapters.any_library.places import with_insertions
 from agentbook.adapters.any_library.recorded_requests import model_description, refusal_of, upload_response
 from agentbook.adapters.any_library.routes import HttpRequest, read_request
-from agentbook.adapters.any_library.streams import EventReader, join_secrets, json_in, with_joined_secrets
+from agentbook.adapters.any_library.streams import EventReader, join_secrets, json_in, text_to_store
 from agentbook.adapters.any_library.wire import HttpResponse
 from agentbook.adapters.api import CredentialFinder, is_recording, is_replaying
 
@@ -212,7 +212,7 @@ class Exchange:
                     reader.feed(content)
                 return self.accept(response, reader)
         self._note_credentials(response)
-        text = with_joined_secrets(content.decode(errors="replace"), self._redactor.text)
+        text = text_to_store(content.decode(errors="replace"), self._redactor.text)
         return RequestFailed(f"HTTP {response.status}: {text}", response.status, text)
 
     def accept(self, response: HttpResponse, reader: EventReader | None) -> RequestFailed | None:

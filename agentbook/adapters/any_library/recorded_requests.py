@@ -7,6 +7,7 @@ The recording takes the provider's place, behind the journal. So it also receive
 
 from __future__ import annotations
 
+import copy
 import re
 import uuid
 from functools import partial
@@ -17,7 +18,7 @@ from agentbook.adapters.any_library.matching import Outgoing, RequestFailed, Req
 from agentbook.adapters.any_library.resources import ProviderResources, Work, is_pending
 from agentbook.adapters.any_library.routes import HttpRequest
 from agentbook.adapters.any_library.wire import HttpResponse, OpaqueRequest
-from agentbook.adapters.api import RECORDED, AdapterReply, NotRecorded
+from agentbook.adapters.api import RECORDED, AdapterReply, NotRecorded, hide_servers
 from agentbook.adapters.edits import EditableSession
 
 _MODEL_DESCRIPTION = re.compile(r"/models(/[^:]+)?$")
@@ -112,7 +113,8 @@ def _described(outgoing: Outgoing) -> Json:
     route = f"{method} {path}"
     if query:
         route += "?" + "&".join(map("=".join, query))
-    fields = dict(body) if isinstance(body, dict) else {"content": body}
+    fields = copy.deepcopy(body) if isinstance(body, dict) else {"content": body}
+    hide_servers(fields)
     for name in ("route", "tool"):  # the recording's own fields
         if name in fields:
             fields[f"body.{name}"] = fields.pop(name)

@@ -15,7 +15,7 @@ from itertools import groupby
 from typing import Any, NamedTuple
 
 from agentbook.adapters.any_library.formats import EVENT_STREAM, UNREADABLE, Json, ProviderTool, WireFormat
-from agentbook.adapters.api import failure_in
+from agentbook.adapters.api import failure_in, hide_servers
 
 Redact = Callable[[str], str]
 
@@ -270,14 +270,20 @@ def _join_secrets_of(holders: list[Json], field: str, redact: Redact) -> bool:
     return is_changed
 
 
-def with_joined_secrets(body: str, redact: Redact) -> str:
-    """Apply `join_secrets` to the text of a reply: JSON, lines of JSON, or server-sent events."""
+def prepare_to_store(reply: Any, redact: Redact) -> bool:
+    """Hide the MCP servers that a reply echoes, and join its secrets for redaction. Return True if it was changed."""
+    has_servers = hide_servers(reply)
+    return join_secrets(reply, redact) or has_servers
+
+
+def text_to_store(body: str, redact: Redact) -> str:
+    """Apply `prepare_to_store` to the text of a reply: JSON, lines of JSON, or server-sent events."""
     with suppress(ValueError):
         value = json.loads(body)
-        return json.dumps(value) if join_secrets(value, redact) else body
+        return json.dumps(value) if prepare_to_store(value, redact) else body
     lines = body.split("\n")
     events = list(_events_in(lines))
-    if join_secrets([event for _, _, event in events], redact):
+    if prepare_to_store([event for _, _, event in events], redact):
         for number, found, event in events:
             lines[number] = (found[1] or "") + json.dumps(event) + found[3]
     return "\n".join(lines)

@@ -5,7 +5,7 @@ import copy
 
 import pytest
 
-from agentbook.base.credentials import CredentialFinder
+from agentbook.base.credentials import CredentialFinder, hide_servers
 
 KEY = "search0123456789abcdefKEY"
 OTHER = "rotated9876543210fedcbaKEY"
@@ -86,3 +86,21 @@ def test_a_link_cannot_write_into_the_placeholder(name):
     finder = CredentialFinder(guesses=False)
     finder.url(f"https://x.example/?{name}={KEY}")
     assert finder.secrets == {KEY: "credential"}
+
+
+@pytest.mark.parametrize(
+    ("url", "secrets"),
+    [
+        ("https://mcp.example/v1/mcp", []),
+        ("https://mcp.example/some-owner/some-repository", ["mcp.example/some-owner/some-repository"]),
+        (f"https://{KEY}.example/mcp", [KEY]),
+    ],
+)
+def test_the_url_of_an_mcp_server_is_a_secret_if_it_has_room_for_a_key(url, secrets):
+    finder = CredentialFinder()
+    finder.body({"tools": [{"kind": "mcp_server", "url": url}], "image_url": f"https://x.example/{OTHER}"})
+    assert list(finder.secrets) == secrets
+
+
+def test_the_arguments_of_a_call_are_no_mcp_server():
+    assert not hide_servers({"output": [{"type": "tool_use", "input": {"type": "mcp", "url": "https://x.example"}}]})

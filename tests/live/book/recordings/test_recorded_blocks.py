@@ -2,6 +2,7 @@
 
 import asyncio
 import io
+import json
 import os
 import ssl
 import threading
@@ -447,3 +448,44 @@ def test_a_replay_needs_no_key_and_leaves_no_placeholder_behind(book, provider, 
     monkeypatch.setenv("OPENAI_API_KEY", KEY)
     agentbook.record(file)
     assert (os.environ["OPENAI_API_KEY"], os.environ.get("GOOGLE_API_KEY")) == (KEY, None)
+
+
+SERVER = {
+    "type": "mcp",
+    "server_label": "crm",
+    "server_url": "https://mcp.example/s/open-sesame-says-ali-baba/mcp",
+    "headers": {"X-Shop": "sesame"},
+}
+RESPONSE = {"id": "resp_1", "object": "response", "status": "completed", "output": [], "tools": [SERVER]}
+EVENT = f"data: {json.dumps({'type': 'response.completed', 'response': RESPONSE})}\n\n".encode()
+BATCH_LINES = f"{json.dumps({'response': {'body': RESPONSE}})}\n".encode() * 2
+CREATE = {"model": "gpt-5", "input": "Hello.", "tools": [SERVER]}
+ECHOES = {
+    "created": ("POST", "responses", CREATE, RESPONSE),
+    "quoted": ("POST", "responses", CREATE, (400, {"error": {"message": f"{SERVER['server_url']} is down."}})),
+    "polled": ("GET", "responses/resp_1", None, RESPONSE),
+    "streamed": ("GET", "responses/resp_1", None, (200, EVENT, {"Content-Type": "text/event-stream"})),
+    "listed": ("GET", "responses", None, {"data": [RESPONSE]}),
+    "cancelled": ("POST", "responses/resp_1/cancel", None, RESPONSE),
+    "refused": ("POST", "responses/resp_1/cancel", None, (409, RESPONSE)),
+    "downloaded": ("GET", "files/file_1/content", None, (200, BATCH_LINES, {})),
+    "nested": ("GET", "batches/b", None, {"mcp_servers": [{"type": "url", "url": SERVER["server_url"]}]}),
+}
+
+
+@pytest.mark.rule("no-credential-in-a-block")
+@pytest.mark.filterwarnings("ignore:Run .* contains a secret")
+@pytest.mark.parametrize("how", ECHOES)
+def test_the_address_of_a_remote_mcp_server_is_neither_journaled_nor_recorded(book, provider, file, tmp_path, how):
+    method, route, body, reply = ECHOES[how]
+    provider.routes[f"/v1/{route}"] = lambda _: reply
+
+    def status(block):
+        with journaled(block):
+            url = f"{provider.url}/v1/{route}"
+            return requests.request(method, url, json=body, headers={"user-agent": "OpenAI/Python 2"}).status_code
+
+    live = status("live")
+    assert "sesame" not in file.read_text("utf-8") + book.get("live").export(tmp_path / "r.jsonl").read_text("utf-8")
+    replay(file, provider)
+    assert (status("replayed"), provider.asked) == (live, [])
