@@ -34,14 +34,16 @@ class ReadOnlyCard:
     """
 
     def __init__(self, timeline: Timeline, inputs: Sequence[InputStatus], asks: Sequence[Ask]) -> None:
-        asks = [replace(ask, do="") for ask in asks]
+        # The sender of a file checks it by reading its card, so keep only what the card shows.
+        inputs = [replace(message, id="") for message in inputs if message.unread]
         chat = chat_of(Transcript(timeline.history), timeline, timeline.facts, inputs, asks)
         frame = replace(chat.frame, since=None, stop=False, cancel=False, original=None)
         if frame.ended is None and not frame.is_finished:
             frame = replace(frame, news=f"{frame.news} {_UNFINISHED}".strip())
         if frame.tone == "busy":  # the card would expect heartbeats
             frame = replace(frame, tone="quiet")
-        self.chat = replace(chat, frame=frame, box=Box())
+        shown = tuple(_without_controls(ask, number) for number, ask in enumerate(chat.asks))
+        self.chat = replace(chat, frame=frame, box=Box(), asks=shown)
         self.timeline = timeline
         self.panels: dict[str, Panel] = {}
         cache = MessageCache()
@@ -74,3 +76,9 @@ class ReadOnlyCard:
             return default.to_message(other)
         except (MissingExtra, SubprocessError) as error:
             return messages.error("", f"The graph could not be drawn. {error}")
+
+
+def _without_controls(ask: Ask, number: int) -> Ask:
+    """Return what a request shows without its buttons and forms."""
+    title = ask.title if ask.html is None else ""
+    return Ask(ask.kind, str(number), title, ask.detail, held=ask.held, difference=ask.difference, html=ask.html)

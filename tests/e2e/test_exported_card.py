@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import base64
 import gzip
+import json
 import random
 import re
+from itertools import accumulate
 from pydoc_data.topics import topics
+from typing import Literal
 
 import pandas as pd
 import pytest
@@ -161,6 +164,81 @@ def test_a_waiting_run_shows_its_question_and_no_control_that_needs_a_book(book,
     assert page.get_by_role("button", name="Fork").count() == 0
 
 
+def embedded_in(file):
+    text = file.read_text("utf-8")
+    stored = json.loads(gzip.decompress(base64.b64decode(re.findall('id="replies">(.*?)<', text)[0])))
+    replies = ("".join(stored["pieces"][at] for at in accumulate(steps)) for steps in stored["replies"].values())
+    return "\n".join([re.sub('id="replies">.*?<', "", text), *replies])
+
+
+def reachable_in(page):
+    """Return the text that a reader sees who opens every row, tab, stop of the slider and panel."""
+    return page.evaluate("""async () => {
+        const seen = new Set();
+        const all = (selector) => [...document.querySelectorAll(selector)].filter((node) => node.checkVisibility());
+        const read = async () => {
+            do {
+                all("details:not([open])").forEach((row) => (row.open = true));
+                await new Promise((resolve) => setTimeout(resolve));
+            } while (all("details:not([open])").length > 0);
+            seen.add(document.querySelector("main").innerText);
+        };
+        const click = async (selector, then = read) => {
+            for (const node of all(selector)) {
+                node.dispatchEvent(new MouseEvent("click", { bubbles: true }));
+                await new Promise((resolve) => setTimeout(resolve));
+                await then();
+            }
+        };
+        seen.add(document.querySelector("main").innerText);
+        await read();
+        await click(".ab-panel [role=tab]");
+        await click(".ab-top [role=tab]:nth-child(2)");
+        await click(".ab-timeline [data-position]", () => click(".ab-drawer [role=tab]"));
+        const slider = document.querySelector("[type=range]");
+        for (let stop = 1; stop < slider.max; stop += 1) {
+            slider.value = stop;
+            slider.dispatchEvent(new Event("input"));
+            await read();
+        }
+        await click(".ab-top [role=tab]:nth-child(3)");
+        return [...seen].join(" ");
+    }""")
+
+
+@pytest.mark.rule("a-page-holds-what-it-shows")
+def test_the_file_holds_no_text_that_a_reader_cannot_reach(book, tmp_path, open_file):
+    @tool(replay="unsafe", approve=True)
+    def refund(reason: Literal["zqedited", "zqproposed", "zqwaiting", "zqunchosen"], note: str = "zqdefault") -> str:
+        print("zqprinted")
+        return "zqresult"
+
+    checker = Agent("checker", model=ScriptedModel(["zqchecked"]), instructions="zqrules")
+    script = [ToolCall("check", {"input": "zqtask"}), ToolCall("refund", {"reason": "zqproposed"}), "zqanswer"]
+    model = ScriptedModel([*script, ToolCall("refund", {"reason": "zqwaiting"})])
+    billing = Agent("billing", model=model, tools=[sub_agent("check", "Check.", checker), refund])
+    options = {"labels": {"customer": "zqlabel"}, "state": {"zqvariable": "zqvalue"}}
+    talk = book.start(billing, "zqinput", conversation=True, **options)
+    [first] = talk.pending(DEADLINE)
+    talk.steer("zqsteer", request_id="zqsteerid")
+    talk.follow_up("zqwithdrawn", request_id="slip")
+    assert talk.withdraw("slip")
+    talk.approve(first.subject, arguments={"reason": "zqedited"})
+    talk.wait()
+    talk.follow_up("zqread")
+    talk.pending(DEADLINE)
+    talk.follow_up("zqqueued", request_id="zqqueuedid", by="zqsender")
+    fork = book.fork(talk, at="2.0")
+    fork.pending(DEADLINE)
+
+    for run, expected in ((talk, "zqqueued"), (fork, "zqproposed")):
+        file = run.export(tmp_path / "r.html")
+        shown = set(re.findall("zq[a-z]+", reachable_in(open_file(file))))
+        assert expected in shown
+        assert set(re.findall("zq[a-z]+", embedded_in(file))) == shown
+    assert "zqwithdrawn" not in talk.export(tmp_path / "r.jsonl").read_text("utf-8")
+
+
 def test_hostile_text_is_inert_even_without_the_policy(book, tmp_path, open_file):
     line = HOSTILE.partition("\n")[0]
 
@@ -228,10 +306,8 @@ def test_the_command_writes_a_file_without_secrets(book, tmp_path):
     run = book.start(Agent("a", model=model, tools=[log_in], instructions="s3cr3t-t0ken"), "s3cr3t-t0ken")
     run.wait()
     run_agentbook("export", run.id, tmp_path / "r.html", env=environment(book.settings)).check_returncode()
-    text = (tmp_path / "r.html").read_text("utf-8")
-    replies = gzip.decompress(base64.b64decode(re.findall('id="replies">(.*?)<', text)[0])).decode()
-    assert "redacted: TOKEN" in replies
-    assert "s3cr3t" not in text + replies
+    assert "redacted: TOKEN" in embedded_in(tmp_path / "r.html")
+    assert "s3cr3t" not in embedded_in(tmp_path / "r.html")
     with pytest.raises(agentbook.JournalError, match=r"Export the run as r\.jsonl"):
         agentbook.load(tmp_path / "r.html")
     with pytest.raises(agentbook.UsageError, match="a folder that exists"):

@@ -63,11 +63,17 @@ speaker = Agent("speaker", model=ScriptedModel([spoken]))
 talker = Agent("talker", model=ScriptedModel([lambda r: f"heard {last(r)}"] * 9))
 
 
+async def pay_later(request):
+    await gate("slip-pay")
+    return ToolCall("charge", {"cents": 5})
+
+
 def ended(request):
     return str(request.messages[-1].output or request.messages[-1].error)
 
 
 payer = Agent("payer", model=ScriptedModel([ToolCall("charge", {"cents": 5}), ended]), tools=[charge])
+late_payer = Agent("late_payer", model=ScriptedModel([pay_later, ended]), tools=[charge])
 sender = Agent("sender", model=ScriptedModel([ToolCall("send", {"what": "it"}), ended]), tools=[send])
 asker = Agent("asker", model=ScriptedModel([ToolCall("choose", {}), ended]), tools=[choose])
 once = agentbook.Budget(max_model_calls=1)
@@ -187,6 +193,20 @@ def test_unread_input_can_be_withdrawn(talk):
     talk.open_gate("withdrawn")
     ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
     assert "and more" not in texts(ended)
+
+
+@pytest.mark.rule("a-page-holds-what-it-shows")
+def test_a_withdrawn_message_leaves_the_saved_copy_of_a_waiting_card(talk):
+    def saved_copies():
+        copies = [str(each.content["data"]) for each in talk.heard if each.kind == "update_display_data"]
+        return [copy for copy in copies if "<bdi>slip</bdi>" in copy]
+
+    comm = start(talk, "late_payer", "slip")
+    ask(talk, comm, type="say", mode="follow_up", text="my salary", request="w")
+    talk.open_gate("slip-pay")
+    talk.until(lambda: any("my salary" in copy and "<svg" in copy for copy in saved_copies()))
+    ask(talk, comm, type="withdraw", request="w")
+    talk.until(lambda: "my salary" not in saved_copies()[-1])
 
 
 def test_conversation_continues_in_the_chat(talk):

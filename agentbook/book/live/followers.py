@@ -482,6 +482,8 @@ class LiveChat(LiveView):
         if trouble:
             chat = replace(chat, frame=replace(chat.frame, state=trouble, tone="bad", since=None))
         changed = chat_display.changes(self.chat, chat, self._shown) if self._listeners else []
+        if _withdrawn(chat) != _withdrawn(self.chat):
+            self.live.wake()  # a notebook's saved copy of the card still has the text
         self.chat = chat
         return changed
 
@@ -571,6 +573,10 @@ class LiveChat(LiveView):
             log.debug("run %s: could not read its inputs: %s", self.live.run, error)
             return
         self._seen = run
+
+
+def _withdrawn(chat: Chat) -> list[str]:
+    return [message.id for message in chat.queue if message.state == "withdrawn"]
 
 
 def _with_breakpoint(chat: Chat, run: str) -> Chat:
