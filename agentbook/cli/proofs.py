@@ -31,10 +31,7 @@ def prove(
     """Write a proof that a call was part of a run, with its outcome. It discloses no other call."""
     typed = None if call is None else TypedText(call)
     result = execute(run, operations.prove, typed)
-    try:
-        path = result.value.save(output)
-    except OSError as error:
-        raise UsageError(f"Cannot write {error.filename}: {error.strerror}. Choose another file with -o.") from None
+    path = result.value.save(output)
     say_lines(result.text)
     say(f"Wrote {path}")
 

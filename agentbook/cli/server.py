@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 import sys
 from contextlib import suppress
 from dataclasses import asdict
@@ -16,6 +15,7 @@ import typer
 import agentbook
 from agentbook.base import system
 from agentbook.base.errors import ConfigError, MissingExtra, ServerError, UsageError
+from agentbook.base.file_writing import FileKind, user_file
 from agentbook.base.settings import Settings
 from agentbook.book.monitoring.diagnosis import count_runs, examine_runs
 from agentbook.cli.backups import existing_book
@@ -219,10 +219,11 @@ def prepared(folder: Path | None) -> Path:
     for source in sorted(shipped.rglob("*")):
         copy = place / source.relative_to(shipped)
         is_bytecode = source.suffix == ".pyc"  # pip compiles the examples' modules
-        if source.is_dir() or is_bytecode or copy.exists():
+        if source.is_dir() or is_bytecode or copy.exists() or copy.is_symlink():
             continue
         copy.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(source, copy)
+        with user_file(copy, FileKind("a tutorial's file")) as file:
+            file.write(source.read_bytes())
         if source.suffix == ".ipynb":
             _trust(copy)
     return place

@@ -20,6 +20,7 @@ from agentbook import crashlab
 from agentbook.agents.authoring import Agent, tool
 from agentbook.base import system
 from agentbook.base.errors import AgentbookError
+from agentbook.base.file_writing import FileKind, user_file
 from agentbook.base.settings import Settings
 from agentbook.book import Book
 from agentbook.book import open as open_book
@@ -174,6 +175,8 @@ def play(folder: Path, fault: Fault | None, settings: Settings, narrate: Report)
     settings = replace(settings, dir=folder / "store")
     narrate(f'A scripted agent is asked: "{REQUEST}"')
     with open_book(settings=settings) as book:
+        with user_file(ledger, FileKind("an empty file")):
+            pass  # the processes append to it
         at_crash = None
         if fault is not None:
             _run_until_killed(book, fault, settings, narrate)

@@ -16,6 +16,7 @@ from html import escape
 from itertools import pairwise
 from typing import cast
 
+from agentbook.base.file_writing import FileKind
 from agentbook.views import words
 from agentbook.views.html import stylesheet
 from agentbook.views.messages import Message
@@ -27,6 +28,8 @@ from agentbook.views.widget_sources import module
 EVERY_RECORD = 750
 """Up to this many records, the slider stops at each. A stop takes time in proportion to the run's length."""
 
+EXPORTED_PAGE = FileKind("an exported page", rb'(?s).*<meta name="generator" content="agentbook">', is_private=True)
+
 _FEWEST_STOPS = 20
 _AROUND_TAKEOVER = 5  # records on each side
 # Where a reply's JSON is cut. This affects only the file's size.
@@ -37,6 +40,7 @@ _PAGE = """<!doctype html>
 <html lang="en">
 <head>
 <meta charset="utf-8">
+<meta name="generator" content="agentbook">
 <meta http-equiv="Content-Security-Policy" content="{policy}">
 <meta http-equiv="X-DNS-Prefetch-Control" content="off">
 <meta name="viewport" content="width=device-width, initial-scale=1">

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path, PureWindowsPath
 
 from agentbook.base.errors import UsageError, ValueNotJournalable
@@ -66,14 +66,16 @@ def _walk(folder: Path) -> Iterator[Path]:
             yield path
 
 
-def write_files(contents: Mapping[str, bytes], folder: Path) -> None:
+def write_files(
+    contents: Mapping[str, bytes], folder: Path, write: Callable[[Path, bytes], object] = Path.write_bytes
+) -> None:
     """Write files to an empty folder. Raises `ValueNotJournalable` for a name that could lead out of it."""
     for name in contents:
         check_name(name)
     for name, data in contents.items():
         path = folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_bytes(data)
+        write(path, data)
 
 
 def check_name(name: object) -> None:

@@ -17,8 +17,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
-from agentbook.base import system
 from agentbook.base.errors import ConfigError, InvalidProof, ServerError
+from agentbook.base.file_writing import FileKind, user_file
 from agentbook.base.notices import notify
 from agentbook.base.settings import Settings
 from agentbook.book.proofs.tlog import from_base64, to_base64
@@ -276,10 +276,6 @@ def create_key(settings: Settings, name: str = DEFAULT_NAME) -> Path:
     prefixes = [file.name[:4] for file in _key_files(settings)]
     last = max((int(prefix) for prefix in prefixes if prefix.isdecimal()), default=0)
     path = folder / f"{last + 1:04}-{key.public.id.hex()}.key"
-    draft = path.with_suffix(".part")
-    with os.fdopen(system.create_private(draft), "wb") as file:
+    with user_file(path, FileKind("this key", is_private=True)) as file:
         file.write(f"{key.encode()}\n".encode())
-        file.flush()
-        os.fsync(file.fileno())
-    system.replace(draft, path)
     return path

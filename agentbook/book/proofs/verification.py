@@ -14,8 +14,9 @@ from pydantic import BaseModel, ConfigDict, JsonValue, ValidationError
 
 from agentbook.base import codec
 from agentbook.base.errors import ConfigError, InvalidProof
+from agentbook.base.file_writing import FileKind, user_file
 from agentbook.book.proofs.keys import open_note, public_keys
-from agentbook.book.proofs.tlog import Checkpoint, InclusionProof
+from agentbook.book.proofs.tlog import HEADER, Checkpoint, InclusionProof
 from agentbook.views.untrusted_text import visible
 
 FORMAT = "agentbook-statement/1"
@@ -26,6 +27,7 @@ MAX_BYTES = 32 * 2**20
 """The size limit of a proof file. Statements are limited to half of this, to leave room for base64 encoding."""
 
 _SHOWN = 1000
+_PROOF = FileKind("a proof", re.escape(HEADER.encode()))
 
 Arguments = Sequence[object] | Mapping[str, object]
 
@@ -87,9 +89,10 @@ class Proof:
         return re.sub(r"[^A-Za-z0-9_-]+", "-", f"{statement.run[:100]}-{call[:60]}") + ".tlog-proof"
 
     def save(self, path: str | PathLike[str] | None = None) -> Path:
-        """Write the proof to `path` or `filename`, replacing any such file, and return the path."""
+        """Write the proof to `path` or `filename`, and return the path. Only an earlier proof is replaced."""
         path = Path(path or self.filename)
-        path.write_bytes(self.data)
+        with user_file(path, _PROOF) as file:
+            file.write(self.data)
         return path
 
     def __repr__(self) -> str:

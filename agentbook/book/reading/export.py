@@ -18,6 +18,7 @@ from pydantic_core import from_json, to_json
 from agentbook import views
 from agentbook.base import codec
 from agentbook.base.errors import JournalError, MissingExtra, RunNotFound
+from agentbook.base.file_writing import FileKind
 from agentbook.base.ids import FORMAT_VERSION, other_format
 from agentbook.base.state.values import Objects, StoredValue, parts_of
 from agentbook.base.usage import read_usage
@@ -51,6 +52,8 @@ if TYPE_CHECKING:
     from agentbook.views.timeline.run_timeline import Timeline
 
 Json = dict[str, object]
+
+EXPORTED_RUN = FileKind("an exported run", rb'\{"agentbook":\d+,"run":', is_private=True)
 
 COLUMNS = (
     "seq",

@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from agentbook import views
-from agentbook.base import codec
+from agentbook.base import codec, system
 from agentbook.base.errors import UsageError
+from agentbook.base.file_writing import FileKind, user_file
 from agentbook.base.state import folders
 from agentbook.base.state.values import Objects, StoredValue, unpack, unpickle
 from agentbook.durable.journal.state_fold import Values
@@ -96,10 +97,16 @@ class RecordedState(Mapping[str, Any]):
     def save(self, folder: str | os.PathLike[str]) -> Path:
         """Write the files to a new or empty folder, and return its path. Raises `UsageError` for any other folder."""
         path = Path(folder)
-        if path.exists() and not (path.is_dir() and not any(path.iterdir())):
+        is_empty_folder = path.is_dir() and not system.is_link(path.lstat()) and not any(path.iterdir())
+        if os.path.lexists(path) and not is_empty_folder:
             raise UsageError(f"{path} is not an empty folder. Save to a new one, and compare or copy from there.")
         files = {name: stored for name, stored in self._values.items() if name.startswith(folders.FILE)}
         objects = self._fetch(files.values())
         path.mkdir(parents=True, exist_ok=True)
-        folders.write_files({name: objects[stored.sha256] for name, stored in files.items()}, path)
+        folders.write_files({name: objects[stored.sha256] for name, stored in files.items()}, path, _save_file)
         return path
+
+
+def _save_file(path: Path, data: bytes) -> None:
+    with user_file(path, FileKind("this file of the run")) as file:
+        file.write(data)

@@ -17,10 +17,12 @@ from pydantic import JsonValue, ValidationError
 from pydantic_core import from_json, to_json
 
 from agentbook.base import codec, system
-from agentbook.base.errors import FormatVersion, JournalError
+from agentbook.base.errors import AgentbookError, FormatVersion, JournalError
+from agentbook.base.file_writing import FileKind, append_line, check_target, user_file
 from agentbook.base.ids import root_of
 from agentbook.book import LoadedRun, Run
 from agentbook.book.run import as_loaded
+from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.records import Interruption
 from agentbook.history.calls import PROMPT, Call
 from agentbook.history.model_requests import serialized
@@ -31,6 +33,7 @@ from agentbook.models.model import BlockCall
 
 VERSION = 1
 _HEADER = "agentbook recording"
+RECORDING = FileKind("a recording", rb'\{\s*"agentbook recording"')
 _writing = threading.Lock()
 
 Json = dict[str, JsonValue]
@@ -69,6 +72,7 @@ class RecordingFile:
     """A recording that is being written, perhaps by several processes. Thread-safe."""
 
     def __init__(self, path: Path) -> None:
+        check_target(path, RECORDING)
         self._path = path
         self._exchanges: list[AnyExchange] = []
         self._places: dict[Hashable, int] = {}
@@ -81,7 +85,19 @@ class RecordingFile:
             return list(self._exchanges)
 
     def add(self, exchange: AnyExchange) -> None:
-        """Store an exchange, replacing any earlier one at the same position in the same run."""
+        """Store an exchange, replacing any earlier one at the same position in the same run.
+
+        If that fails, keep the file as it is and warn. An error would fail a run whose answer is in its journal.
+        """
+        try:
+            self._add(exchange)
+        except (AgentbookError, OSError) as error:
+            warn(
+                f"An answer of run {exchange.run} is missing from the recording {self._path.name}. To add it from "
+                f"the journal, select the recording again and rerun the cell.\n{error}"
+            )
+
+    def _add(self, exchange: AnyExchange) -> None:
         with self._current():
             place = _place(exchange)
             exchange = _as_stored(exchange)
@@ -100,14 +116,12 @@ class RecordingFile:
         if len(self._exchanges) == 1:
             self._rewrite()
             return
-        with self._path.open("ab", buffering=0) as file:  # in one write, because the process may be killed
-            file.write(_line(self._exchanges, len(self._exchanges) - 1))
+        append_line(self._path, _line(self._exchanges, len(self._exchanges) - 1))
 
     def _rewrite(self) -> None:
         lines = [_line(self._exchanges, at) for at in range(len(self._exchanges))]
-        unfinished = self._path.with_name(f"{self._path.name}.part")
-        unfinished.write_bytes(b"".join([to_json({_HEADER: VERSION}) + b"\n", *lines]))
-        system.replace(unfinished, self._path)
+        with user_file(self._path, RECORDING) as file:
+            file.writelines([to_json({_HEADER: VERSION}) + b"\n", *lines])
 
     @contextmanager
     def _current(self) -> Generator[None]:
@@ -126,11 +140,6 @@ class RecordingFile:
             return ()
         found = self._path.stat()
         return found.st_ino, found.st_size, found.st_mtime_ns
-
-
-def is_recording_file(path: Path) -> bool:
-    with path.open("rb") as file:
-        return _HEADER.encode() in file.readline(100)
 
 
 def read(path: Path) -> list[AnyExchange]:

@@ -20,7 +20,7 @@ from agentbook.base.errors import ConfigError, NotRecorded
 from agentbook.base.ids import BOOK_PREFIX, root_of
 from agentbook.book import LoadedRun, Run
 from agentbook.book.reading.export import load
-from agentbook.book.recordings.exchanges import AnyExchange, Exchange, is_recording_file, read, recorded_in
+from agentbook.book.recordings.exchanges import RECORDING, AnyExchange, Exchange, read, recorded_in
 from agentbook.models import AssistantMessage, Message, ModelReply, ModelRequest, ToolMessage
 from agentbook.models.model import RECORDED, as_recorded, requesting_run
 from agentbook.models.plain_values import as_read
@@ -68,7 +68,7 @@ class RecordedModel:
         else:
             file = Path(source)
             self.source = str(source)
-            found = read(file) if is_recording_file(file) else recorded_in(load(file))
+            found = read(file) if RECORDING.matches(file) else recorded_in(load(file))
             exchanges = [exchange for exchange in found if isinstance(exchange, Exchange)]
         if not exchanges:
             raise ConfigError(f"Nothing to replay: {self.source} contains no model reply of an agent.")

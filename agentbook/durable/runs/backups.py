@@ -11,7 +11,6 @@ gets its own consistent cut (`_cut`), and a restore drops the records and effect
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 import secrets
 from collections import defaultdict
@@ -24,9 +23,10 @@ from zlib import error as zlib_error
 
 from pydantic import BaseModel, ConfigDict
 
-from agentbook.base import codec, system
+from agentbook.base import codec
 from agentbook.base.errors import JournalError, ServerError, UsageError
 from agentbook.base.failpoints import failpoint
+from agentbook.base.file_writing import FileKind, user_file
 from agentbook.base.ids import FORMAT_VERSION, SEAL_OBJECT, other_format, root_of
 from agentbook.durable.journal import effect_ledger
 from agentbook.durable.runs import storage
@@ -47,6 +47,8 @@ from agentbook.jetstream.client.refusals import (
 from agentbook.jetstream.client.streams import BOOK_ID, DEAD, INPUTS, JOURNAL, MEMO, PAYLOADS, RESTORING, RUNS
 
 _CONTENTS = "book.json"
+# A zip file starts with a header of 30 bytes and the name of its first member.
+_BACKUP = FileKind("a backup", rb"(?s)PK\x03\x04.{26}" + JOURNAL.encode(), is_private=True)
 _HEADERS = ("Agentbook-", "Nats-TTL")
 _CONCURRENCY = 32
 
@@ -111,31 +113,8 @@ async def backup(connection: Connection, path: Path, place: str) -> Contents:
 
     Raises `UsageError` if the file cannot be written, and `ServerError` if a request to the server fails.
     """
-    try:
-        if not _may_replace(path):
-            raise UsageError(f"Cannot write {path}: it exists, and is not a backup. Choose another name, or delete it.")
-        draft = path.parent / f".{path.name}.{secrets.token_hex(8)}"
-        handle = system.create_private(draft)
-        try:
-            with os.fdopen(handle, "wb") as file:
-                contents = await _write(connection, file, place)
-                file.flush()
-                os.fsync(handle)
-            system.replace(draft, path)
-        finally:
-            draft.unlink(missing_ok=True)
-    except OSError as error:
-        raise UsageError(f"Cannot write {path}: {error.strerror}") from error
-    return contents
-
-
-def _may_replace(path: Path) -> bool:
-    """Return whether a path is free, is a backup, or is an empty file, as a new temporary file is."""
-    if not path.is_file():
-        return not path.exists()
-    with suppress(BadZipFile), ZipFile(path) as archive:
-        return _CONTENTS in archive.namelist()
-    return path.stat().st_size == 0
+    with user_file(path, _BACKUP) as file:
+        return await _write(connection, file, place)
 
 
 async def _write(connection: Connection, file: IO[bytes], place: str) -> Contents:

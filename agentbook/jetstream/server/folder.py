@@ -23,6 +23,7 @@ from typing import NamedTuple, cast
 
 from agentbook.base import system
 from agentbook.base.errors import ServerError
+from agentbook.base.file_writing import replacing
 
 MIN_FREE_BYTES = 16 * 1024 * 1024
 """A disk with fewer free bytes counts as full."""
@@ -288,15 +289,11 @@ def json_object(data: bytes) -> dict[str, object]:
 
 def write_private(path: Path, text: str) -> None:
     """Replace a file atomically. The new file is never readable by other users."""
-    draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     try:
-        with os.fdopen(system.create_private(draft), "w", encoding="utf-8") as file:
-            file.write(text)
-        system.replace(draft, path)
+        with replacing(path, is_private=True) as file:
+            file.write(text.encode())
     except IsADirectoryError:
         raise _unsafe(f"{path} is a folder, not a file: remove it, or {_ELSEWHERE}") from None
-    finally:
-        draft.unlink(missing_ok=True)
 
 
 def ignore_in_git(folder: Path) -> None:
