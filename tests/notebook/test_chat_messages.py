@@ -204,7 +204,7 @@ def test_a_withdrawn_message_leaves_the_saved_copy_of_a_waiting_card(talk):
     comm = start(talk, "late_payer", "slip")
     ask(talk, comm, type="say", mode="follow_up", text="my salary", request="w")
     talk.open_gate("slip-pay")
-    talk.until(lambda: any("my salary" in copy and "<svg" in copy for copy in saved_copies()))
+    talk.until(lambda: any("my salary" in copy and "The graph is drawn once" not in copy for copy in saved_copies()))
     ask(talk, comm, type="withdraw", request="w")
     talk.until(lambda: "my salary" not in saved_copies()[-1])
 
