@@ -160,7 +160,7 @@ def test_a_block_redacts_only_its_own_logs_and_tools(book, provider, caplog, tmp
 @pytest.mark.rule("no-credential-in-a-block")
 @pytest.mark.parametrize("stream", [False, True])
 def test_a_reply_may_echo_the_credential_of_another_execution(book, provider, tmp_path, stream):
-    echo = {"id": "resp_1", "status": "completed", "tools": [{"type": "mcp", "headers": {"X-Shop": ACCOUNT}}]}
+    echo = {"id": "resp_1", "status": "completed", "tools": [{"type": "search", "headers": {"X-Shop": ACCOUNT}}]}
     events = f"data: {json.dumps({'response': echo})}\n\n".encode(), {"Content-Type": "text/event-stream"}
     provider.routes["/v1/responses/resp_1"] = lambda _: (200, *events) if stream else echo
     with journaled("r"):
