@@ -5,7 +5,6 @@ Each is a context manager: it lasts as long as its block.
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import fcntl
 import functools
@@ -23,10 +22,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from support.clock_jumps import set_clock
+from support.links import Link
 from support.processes import alive, wait_until
 
 from agentbook.base.settings import Settings
-from agentbook.book.runtime.loop_thread import LoopThread
 from agentbook.jetstream.server import embedded
 
 NO_ROOT = "no root that may mount a file system image in a namespace of its own"
@@ -153,8 +152,8 @@ class Disk:
         assert not made, f"an empty store was made while the disk was away: {made}"
 
 
-class Link:
-    """The network between another machine and the server: a TCP proxy.
+class RemoteLink(Link):
+    """The network between another machine and the embedded server.
 
     It hides that the embedded server has a new port and password after each restart, as a remote server would not.
 
@@ -164,63 +163,13 @@ class Link:
 
     def __init__(self, target) -> None:
         self._target = target
-        self._ends: set[asyncio.StreamWriter] = set()
-        self._passing = asyncio.Event()
-        self._passing.set()
-        self._resetting = False
-        self._thread = LoopThread("link")
-        self._listener = self._thread.call(asyncio.start_server, self._serve, "127.0.0.1", 0)
-        self.url = f"nats://{target.user}:{target.password}@127.0.0.1:{self._listener.sockets[0].getsockname()[1]}"
+        super().__init__(lambda: int(target.current.url.rpartition(":")[2]))
+        self.url = f"nats://{target.user}:{target.password}@127.0.0.1:{self.port}"
 
-    def close(self) -> None:
-        self._thread.loop.call_soon_threadsafe(self._listener.close)
-        self._thread.close()
-
-    @contextmanager
-    def cut(self):
-        """Every connection is reset, and so is each new one."""
-        self._resetting = True
-        self._thread.loop.call_soon_threadsafe(lambda: [end.transport.abort() for end in self._ends])
-        try:
-            yield
-        finally:
-            self._resetting = False
-
-    @contextmanager
-    def silent(self):
-        """Nothing arrives, and nobody is told. What was sent meanwhile arrives afterwards."""
-        self._thread.loop.call_soon_threadsafe(self._passing.clear)
-        try:
-            yield
-        finally:
-            self._thread.loop.call_soon_threadsafe(self._passing.set)
-
-    async def _serve(self, reader, writer) -> None:
-        ends = {writer}
-        try:
-            with suppress(OSError, asyncio.CancelledError):
-                await self._passing.wait()
-                port = int(self._target.current.url.rpartition(":")[2])
-                from_server, to_server = await asyncio.open_connection("127.0.0.1", port)
-                ends.add(to_server)
-                if not self._resetting:
-                    self._ends |= ends
-                    await asyncio.gather(self._pass_on(reader, to_server), self._pass_on(from_server, writer))
-        finally:
-            self._ends -= ends
-            for end in ends:
-                end.transport.abort()
-
-    async def _pass_on(self, reader, writer) -> None:
-        with suppress(OSError):
-            while data := await reader.read(65536):
-                await self._passing.wait()
-                if data.startswith(b"CONNECT "):
-                    data = data.replace(self._target.password.encode(), self._target.current.password.encode())
-                writer.write(data)
-                await writer.drain()
-        await self._passing.wait()
-        writer.close()
+    def rewrite(self, data: bytes) -> bytes:
+        if data.startswith(b"CONNECT "):
+            return data.replace(self._target.password.encode(), self._target.current.password.encode())
+        return data
 
 
 class Site(ExitStack):
@@ -241,11 +190,11 @@ class Site(ExitStack):
             shutil.copy(log, self.folder)
 
     @functools.cached_property
-    def link(self) -> Link:
+    def link(self) -> RemoteLink:
         """The way from other machines. Their processes hold no lease, so this one does from now on."""
         lease = embedded.acquire(self.settings)
         self.callback(lease.release)
-        link = Link(lease.target)
+        link = RemoteLink(lease.target)
         self.callback(link.close)
         return link
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 import signal
@@ -11,11 +12,13 @@ import time
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from unittest.mock import patch
+from urllib.request import urlopen
 
 from agentbook.jetstream.client.messages import Target
 from agentbook.jetstream.client.requests import Tries
 from agentbook.jetstream.server.nats_server import find_server
 from support.deadlines import DEADLINE
+from support.links import Link
 
 
 class NatsServer:
@@ -93,6 +96,53 @@ class Cluster:
     def url(self, first: int = 0) -> str:
         """All of them, beginning with one: where a client connects."""
         return ",".join(self.servers[(first + number) % 3].target.url for number in range(3))
+
+
+class LinkedCluster(Cluster):
+    """A cluster whose routes pass through proxies, so that a server can lose its peers and keep its clients."""
+
+    def __init__(self, folder: Path) -> None:
+        self._links = {
+            (source, peer): Link(lambda peer=peer: self._route_ports[peer])
+            for source, peer in itertools.permutations(range(3), 2)
+        }
+        self._route_ports = free_ports(3)
+        self.servers = [NatsServer(folder / f"n{number}", self._configuration(number)) for number in range(3)]
+
+    def _configuration(self, number: int) -> str:
+        own = self._route_ports[number]
+        ports = [own, *(link.port for (source, _), link in self._links.items() if source == number)]
+        routes = ", ".join(f'"nats://127.0.0.1:{port}"' for port in ports)
+        # Servers also dial the addresses that they hear from each other, which would bypass the proxies. So each
+        # advertises a closed port. The pings are those of docs/operations/cluster.md.
+        return f"""
+            server_name: n{number}
+            http: "127.0.0.1:-1"
+            cluster {{
+              name: c, host: "127.0.0.1", port: {own}, routes: [{routes}]
+              advertise: "127.0.0.1:1", ping_interval: "3s", ping_max: 2
+            }}"""
+
+    def kill(self) -> None:
+        super().kill()
+        for link in self._links.values():
+            link.close()
+
+    def url_without(self, number: int) -> str:
+        return self.url(number).partition(",")[2]
+
+    def monitor(self, number: int, page: str) -> dict:
+        with urlopen(f"{self.servers[number].listening['monitoring'][0]}/{page}") as response:
+            return json.load(response)
+
+    @contextmanager
+    def isolated(self, number: int, *, silently: bool):
+        """Cut a server off from its peers within the block. Its routes are closed, or stay open and carry nothing."""
+        with ExitStack() as stack:
+            for ends, link in self._links.items():
+                if number in ends:
+                    stack.enter_context(link.silent() if silently else link.cut())
+            yield
 
 
 @contextmanager

@@ -21,6 +21,7 @@ import ssl
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
+from contextvars import Context
 from datetime import datetime
 from functools import partial
 from importlib.util import find_spec
@@ -67,6 +68,10 @@ NEEDED = (2, 12)
 _ELECTION_SECONDS = 30
 _CLOCK_SYNC_SECONDS = 30.0
 _QUORUM_CHECK_SECONDS = 5.0
+# The last of three unanswered probes is sent after ten seconds, and the servers start an election within nine.
+_PROBE_PAUSE = 2.0
+_PROBE_TIMEOUT = 3.0
+_MAX_FAILED_PROBES = 3
 _HINT = "Start it with `nats-server -js`, or omit the URL to use the embedded server"
 _SWITCHED_OFF = (
     "The server also disables JetStream after a write error: check its disk and file permissions, then restart it."
@@ -151,6 +156,11 @@ class Connection:
         self._durables: dict[tuple[str, str], DurableConsumer] = {}
         self.effect_salt = b""
         self.on_close: list[Callable[[], Awaitable[None]]] = []
+        self._probing: asyncio.Task[None] | None = None
+
+    def start_probing(self) -> None:
+        """Leave every server that is cut off from its cluster, until this connection is closed."""
+        self._probing = asyncio.create_task(_probe_cluster(self.api), name="cluster probe", context=Context())
 
     async def book_id(self) -> str:
         """Return the book's unique id, 16 hexadecimal digits. A copy of the book's folder gets a new id."""
@@ -485,6 +495,8 @@ class Connection:
 
     async def close(self) -> None:
         """Close the connection. Requests in flight raise `Undecided`."""
+        if self._probing is not None:
+            self._probing.cancel()
         await self._transport.close()
         while self.on_close:
             await self.on_close.pop()()
@@ -522,6 +534,8 @@ async def connect(
     try:
         await requests.open()
         await check_server(transport.info, connection.api, target.url)
+        if outages.clustered:
+            connection.start_probing()
         if provision:
             await provision_streams(connection)
             await connection.read_clock()
@@ -558,19 +572,41 @@ async def check_server(info: Mapping[str, object], api: Api, url: str) -> None:
 
 
 async def _ping_jetstream(api: Api, *, elects: bool) -> None:
-    """Wait for JetStream to respond. A cluster responds only after it has elected a leader."""
-    attempts = _ELECTION_SECONDS if elects else 0
-    for _ in range(attempts):
+    """Wait for JetStream to respond. In a cluster, try each server in turn until one reaches an elected leader."""
+    end = time.monotonic() + _ELECTION_SECONDS
+    while elects and time.monotonic() < end:
         try:
-            await api.once("INFO", timeout=1.0)
+            await api.once("INFO", timeout=_PROBE_TIMEOUT)
         except NoResponders:
             raise
         except Undecided as undecided:
-            log.debug("The cluster has no leader yet: %s", undecided)
-            await asyncio.sleep(0.1)
+            log.debug("This server reaches no leader: %s", undecided)
+            await api.transport.leave_server()
+            await asyncio.sleep(0.5)
         else:
             return
     await api.once("INFO", timeout=5.0)
+
+
+async def _probe_cluster(api: Api) -> None:
+    """Move to the next server whenever this one does not reach the cluster's leader (internals/storage.md, Partitions).
+
+    This counts probes instead of seconds, so a suspended process or a blocked event loop causes at most one failure.
+    """
+    failures = 0
+    while True:
+        await asyncio.sleep(_PROBE_PAUSE)
+        try:
+            await api.once("INFO", timeout=_PROBE_TIMEOUT)
+        except (NotConnected, PermissionDenied, ApiError) as error:
+            log.debug("The probe says nothing about the server's peers: %s", error)
+        except Undecided as undecided:
+            failures += 1
+            if failures < _MAX_FAILED_PROBES:
+                continue
+            log.info("Leaving server %s, which reaches no leader: %s", api.transport.info.get("server_name"), undecided)
+            await api.transport.leave_server()
+        failures = 0
 
 
 def check_version(version: str) -> None:

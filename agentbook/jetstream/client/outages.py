@@ -104,7 +104,8 @@ class Outages:
                 self._grace_ends = max(self._grace_ends, now + grace)
                 self.seen = True
                 self._ended = now
-                self._failed = -math.inf
+                if not self.clustered:  # The next server of a cluster may have no majority either.
+                    self._failed = -math.inf
             self._last_pong = now
             self._dropped = False
             self.clock.heartbeat()

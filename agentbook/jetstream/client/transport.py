@@ -166,6 +166,10 @@ class Transport:
             async with asyncio.timeout(timeout):
                 await self.up.wait()
 
+    async def leave_server(self) -> None:
+        """Start reconnecting, to the next known address. Callers see the same as when the connection drops."""
+        await self._client.force_reconnect()
+
     def inbox(self) -> str:
         return self._client.new_inbox()
 

@@ -1,0 +1,119 @@
+"""A server that is cut off from its peers still answers its clients' pings. They must leave it all the same."""
+
+from __future__ import annotations
+
+import time
+from contextlib import ExitStack, aclosing
+
+import pytest
+from support import tiers
+from support.deadlines import DEADLINE, NEVER
+from support.nats_servers import LinkedCluster
+from support.processes import wait_until
+
+import agentbook
+from agentbook import Settings, workflow
+from agentbook.book.reading.outcome import until_over
+from agentbook.jetstream.client.streams import JOURNAL
+
+SETTINGS = Settings(replicas=3, append_deadline=NEVER, ack_wait=5)
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    servers = LinkedCluster(tmp_path)
+    try:
+        yield servers.start()
+    finally:
+        servers.kill()
+
+
+def leader_of(cluster) -> int:
+    """Return the number of the server that leads the cluster."""
+    wait_until(lambda: cluster.monitor(0, "jsz")["meta_cluster"].get("leader"))
+    return int(cluster.monitor(0, "jsz")["meta_cluster"]["leader"][1:])
+
+
+def clients_of(cluster, number) -> set[int]:
+    return {client["cid"] for client in cluster.monitor(number, "connz")["connections"]}
+
+
+async def follow_until(connection, run, text):
+    async with aclosing(connection.follow(JOURNAL, connection.names.journal(run, "main"))) as records:
+        async for stored in records:
+            if text in stored.data:
+                return
+
+
+@pytest.mark.rule("clients-leave-a-cut-off-server")
+@pytest.mark.timeout(3 * DEADLINE)  # Several real elections.
+@pytest.mark.parametrize(
+    ("role", "routes"),
+    [
+        ("follower", "closed"),
+        tiers.slow("follower", "silent"),
+        tiers.slow("leader", "closed"),
+        tiers.slow("leader", "silent"),
+    ],
+)
+def test_workers_waiters_and_views_leave_a_server_that_is_cut_off(cluster, role, routes):
+    paid = []
+
+    @workflow()
+    async def order(run, _):
+        await run.ask("start", "Start?", bool)
+        await run.step("pay", lambda: paid.append(run.id))
+        return await run.step("ship", lambda: "on its way")
+
+    agentbook.open(cluster.url(), settings=SETTINGS).close()
+    cut_off = (leader_of(cluster) + (role == "follower")) % 3
+    with ExitStack() as stack:
+
+        def open_book(url, **roles):
+            return stack.enter_context(agentbook.open(url, settings=SETTINGS, **roles))
+
+        majority = open_book(cluster.url_without(cut_off), engine=False, worker=False)
+        viewer = open_book(cluster.url(cut_off), engine=False, worker=False).core
+        run = open_book(cluster.url(cut_off)).start(order)
+        wait_until(lambda: run.status == "waiting")
+        waiter = viewer.service.submit(until_over(viewer.connection, run.id))
+        view = viewer.service.submit(follow_until(viewer.connection, run.id, b"on its way"))
+        assert len(clients_of(cluster, cut_off)) == 4
+
+        with cluster.isolated(cut_off, silently=routes == "silent"):
+            majority.get(run.id).answer("start", True)
+            wait_until(lambda: waiter.done() and view.done())
+            assert waiter.result() is view.result() is None
+            assert run.wait() == "on its way"
+            wait_until(lambda: not clients_of(cluster, cut_off))
+
+            latecomer = open_book(cluster.url(cut_off), engine=False, worker=False)
+            assert latecomer.get(run.id).check()
+            assert not clients_of(cluster, cut_off)
+        assert paid == [run.id]
+
+
+def test_without_a_majority_a_book_tries_the_servers_slowly_and_stays_unhealthy(cluster):
+    with agentbook.open(cluster.url(), settings=SETTINGS) as book:
+        connection = book.core.connection
+        moves = []
+        with cluster.isolated(0, silently=False), cluster.isolated(1, silently=False):
+            wait_until(lambda: not connection.healthy)
+            connection.api.transport.on_drop.add(lambda: moves.append(time.monotonic()))
+            wait_until(lambda: connection.healthy or len(moves) >= 3)
+            assert len(moves) >= 3, "a reconnect was taken for the end of the outage"
+            assert moves[2] - moves[0] > 10
+        wait_until(lambda: connection.healthy)
+
+
+def test_a_book_stays_with_a_server_that_reaches_the_majority(cluster):
+    """The other book's connections show how long a client needs to leave."""
+    agentbook.open(cluster.url(), settings=SETTINGS).close()
+    stays = leader_of(cluster)
+    cut_off = (stays + 1) % 3
+    with agentbook.open(cluster.url(stays), settings=SETTINGS), agentbook.open(cluster.url(cut_off), settings=SETTINGS):
+        before = clients_of(cluster, stays)
+        with cluster.isolated(cut_off, silently=False):
+            wait_until(lambda: not clients_of(cluster, cut_off))
+            assert len(before) == 2
+            assert before <= clients_of(cluster, stays)
