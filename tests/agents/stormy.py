@@ -150,6 +150,17 @@ def booked(records) -> list[str]:
     return [f"book-{each.value}" for each in draws[DRAWS - 1 :: DRAWS]]
 
 
+def _roll_call(number: int):
+    @workflow(f"roll-call-{number}")
+    async def roll_call(run: WorkflowContext, id_: str) -> str:
+        return await run.step("look", read, id_, replay="safe")
+
+    return roll_call
+
+
+roll_call_2, roll_call_3, roll_call_4 = map(_roll_call, (2, 3, 4))
+"""Only the member with that number serves each, so a completed run shows that this worker works."""
+
 KINDS = {each.name: each for each in (payer, desk, reader, flaky, order, trip, tally)}
 SERVED = tuple(f"{__name__}:{name}" for name in KINDS)
 TOLD = ["one", "two", "three", "end"]

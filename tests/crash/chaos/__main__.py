@@ -26,7 +26,7 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--parallel", type=int, default=12)
     parser.add_argument("--pace", type=float, default=0.0, help="runs a minute, roughly; 0: no limit")
-    parser.add_argument("--cluster", action="store_true", help="three servers, three replicas; no bad days")
+    parser.add_argument("--cluster", action="store_true", help="three servers with partitions; no bad days")
     parser.add_argument("--bad-days", nargs="*", choices=BAD_DAYS, default=BAD_DAYS, help="only these, or none")
     parser.add_argument("--longest", type=float, default=Weather(0).longest, help="seconds of the longest bad day")
     parser.add_argument("--keep", action="store_true", help="keep stores, logs and ledger though nothing is wrong")

@@ -15,9 +15,9 @@ from agents import stormy
 from crash.chaos.blows import REMOTE, ROLES, Blow, bad_days, blows
 from crash.chaos.weather import Report, Times
 from crash.outages import OF_THE_DISK, Site, clocks_off, damage, kill, stopped
-from support.nats_servers import Cluster, NatsServer
+from support.nats_servers import LinkedCluster, NatsServer
 
-from agentbook import crashlab
+from agentbook import Book, crashlab
 from agentbook import open as open_book
 from agentbook.base.errors import JournalFull, JournalUnavailable, ServerError
 from agentbook.base.settings import Settings
@@ -26,7 +26,7 @@ from agentbook.jetstream.client.refusals import ApiError
 from agentbook.jetstream.client.streams import HISTORY, JOURNAL, RUNS, TASKS
 from agentbook.jetstream.server import embedded
 
-Servers = NatsServer | Cluster | Site
+Servers = NatsServer | LinkedCluster | Site
 
 AWAY = (JournalUnavailable, JournalFull, ServerError, TimeoutError)
 """With which a caller is let go while the server cannot serve."""
@@ -36,6 +36,12 @@ _BLOWS_A_DAY = 8
 
 _OVERDUE = 120.0
 """Seconds after which a run is left in peace until it ends."""
+
+_RESUME_SECONDS = 90.0
+"""The time from the start of a partition in which every worker must complete a new run.
+
+Leaving a cut-off leader takes up to 26 seconds, and replacing a consumer that has no leader about 30 more.
+"""
 
 
 class Adversary(threading.Thread):
@@ -59,8 +65,9 @@ class Adversary(threading.Thread):
 
     def _begin(self, who: int, fault: crashlab.Fault | None) -> HolderProcess:
         role = ROLES[who]
+        served = (*stormy.SERVED, f"{stormy.__name__}:roll_call_{who}") if role == "worker" else ()
         return crashlab.holder(
-            *(stormy.SERVED if role == "worker" else ()),
+            *served,
             engine=role == "engine",
             settings=self._settings,
             url=url_of(self._servers, who),
@@ -158,6 +165,8 @@ class Adversary(threading.Thread):
                 self._strike_server(blow.share)
             case "leader":
                 self._book.core.service.call(step_down, self._book.core.connection, blow.share)
+            case "partition":
+                self._partition(random.Random(blow.share))
         self._dealt[f"{blow.kind} {role}" if blow.kind in ("kill", "stall") else blow.kind] += 1
 
     def _bad_day(self, kind: str, dice: random.Random) -> None:
@@ -224,20 +233,55 @@ class Adversary(threading.Thread):
             with struck.server_gone():
                 time.sleep(0.2 + share * 2)
             return
-        if isinstance(struck, Cluster):
+        if isinstance(struck, LinkedCluster):
             struck = struck.servers[int(share * 3)]
         struck.kill()
         time.sleep(0.2 + share * 2)
         struck.start()
         if self._weather.cluster:
-            # Two of three must be there: more than that is an outage, and shows nothing.
-            end = time.monotonic() + 60
-            while time.monotonic() < end:
-                with contextlib.suppress(JournalUnavailable, ServerError, ApiError):
-                    if self._book.core.service.call(whole, self._book.core.connection):
-                        return
-                time.sleep(0.2)
-            self._dealt["not whole after a minute"] += 1
+            self._wait_until_whole()
+
+    def _partition(self, dice: random.Random) -> None:
+        """Cut a server off from its peers: until every worker works again, or only while its clients are leaving."""
+        cluster = self._servers
+        number = dice.randrange(3)
+        silently = dice.random() < 0.5
+        lasting = dice.random() < 0.7
+        how = "silenced" if silently else "closed"
+        self._report.say(f"partition: the routes of n{number} are {how}{'' if lasting else ', briefly'}")
+        settings = replace(self._settings, append_deadline=_RESUME_SECONDS)
+        with (
+            open_book(cluster.url_without(number), settings=settings, engine=False, worker=False) as majority,
+            cluster.isolated(number, silently=silently),
+        ):
+            if lasting:
+                self._call_the_roll(majority)
+            time.sleep(dice.uniform(1, 12))
+        self._wait_until_whole()
+
+    def _call_the_roll(self, majority: Book) -> None:
+        """Check that every worker completes a run that only it can execute."""
+        started = time.monotonic()
+        workers = [who for who, role in enumerate(ROLES) if role == "worker"]
+        absent = {who: majority.start(getattr(stormy, f"roll_call_{who}"), "roll") for who in workers}
+        while absent and time.monotonic() < started + _RESUME_SECONDS:
+            time.sleep(0.5)
+            self._revive()
+            absent = {who: run for who, run in absent.items() if run.status != "completed"}
+        for who, run in absent.items():
+            self._report.violated(f"worker {who} has not resumed {_RESUME_SECONDS:g} s into a partition: {run.info}")
+        if not absent:
+            self._report.resumed.append(round(time.monotonic() - started, 1))
+
+    def _wait_until_whole(self) -> None:
+        """Two of three must be there: more than that is an outage, and shows nothing."""
+        end = time.monotonic() + 60
+        while time.monotonic() < end:
+            with contextlib.suppress(JournalUnavailable, ServerError, ApiError):
+                if self._book.core.service.call(whole, self._book.core.connection):
+                    return
+            time.sleep(0.2)
+        self._dealt["not whole after a minute"] += 1
 
 
 async def newest(connection) -> int:
@@ -274,4 +318,4 @@ async def duplicate(connection, share: float) -> None:
 def url_of(servers: Servers, who: int = 0) -> str | None:
     if isinstance(servers, Site):
         return servers.link.url if who in REMOTE else None
-    return servers.url(who) if isinstance(servers, Cluster) else servers.target.url
+    return servers.url(who) if isinstance(servers, LinkedCluster) else servers.target.url

@@ -19,10 +19,10 @@ REMOTE = (1, 3, 4)
 
 BAD_DAYS = (*OUTAGES, "supervisor-killed", "all-stopped", "clock-jumps", "folder-copied", "consumer-damaged")
 
-Kind = Literal["kill", "stall", "duplicate", "server", "leader"]
+Kind = Literal["kill", "stall", "duplicate", "server", "leader", "partition"]
 
 _ONE: tuple[Kind, ...] = ("kill", "kill", "kill", "stall", "stall", "duplicate", "server")
-_CLUSTER: tuple[Kind, ...] = (*_ONE, "leader", "leader")
+_CLUSTER: tuple[Kind, ...] = (*_ONE, "leader", "leader", "partition")
 _AT = {
     "engine": ("after_save", "after_timers", "after_wake"),
     "worker": (

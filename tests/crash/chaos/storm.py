@@ -12,7 +12,7 @@ from crash.chaos.adversary import Adversary, url_of
 from crash.chaos.people import People
 from crash.chaos.weather import Report, Times, Weather
 from crash.outages import Site
-from support.nats_servers import Cluster, NatsServer
+from support.nats_servers import LinkedCluster, NatsServer
 
 from agentbook import open as open_book
 from agentbook.base.settings import Settings
@@ -35,7 +35,7 @@ def storm(weather: Weather, folder: Path) -> Report:
             servers = ends.enter_context(Site(folder, settings))
             settings = servers.settings
         else:
-            servers = Cluster(folder / "nats") if weather.cluster else NatsServer(folder / "nats")
+            servers = LinkedCluster(folder / "nats") if weather.cluster else NatsServer(folder / "nats")
             ends.callback(servers.kill)
             servers.start()
         book = ends.enter_context(open_book(url_of(servers), settings=settings, engine=False))

@@ -51,7 +51,11 @@ class Times:
 
 @dataclass(slots=True)
 class Report:
-    """What came of it; `violations` must be empty."""
+    """What came of it; `violations` must be empty.
+
+    Attributes:
+        resumed: for each lasting partition, the seconds until every worker had completed a new run.
+    """
 
     weather: Weather
     ended: Counter[str] = field(default_factory=Counter)
@@ -59,6 +63,7 @@ class Report:
     takeovers: int = 0
     effects: int = 0
     people: int = 0
+    resumed: list[float] = field(default_factory=list)
     took: float = 0.0
     violations: list[str] = field(default_factory=list)
 
@@ -71,6 +76,6 @@ class Report:
         print(f"{time.strftime('%T')} [{so_far}] {what}", flush=True)
 
     def line(self) -> str:
-        counted = ("ended", "dealt", "takeovers", "effects", "people", "took", "violations")
+        counted = ("ended", "dealt", "takeovers", "effects", "people", "resumed", "took", "violations")
         told = {name: getattr(self, name) for name in counted}
         return json.dumps({**asdict(self.weather), "ended_runs": self.ended.total(), **told})
