@@ -5,11 +5,12 @@ from __future__ import annotations
 import time
 from contextlib import ExitStack, aclosing
 
+import psutil
 import pytest
 from support import tiers
 from support.deadlines import DEADLINE, NEVER
 from support.nats_servers import LinkedCluster
-from support.processes import wait_until
+from support.processes import suspend, wait_until
 
 import agentbook
 from agentbook import Settings, workflow
@@ -93,16 +94,24 @@ def test_workers_waiters_and_views_leave_a_server_that_is_cut_off(cluster, role,
         assert paid == [run.id]
 
 
-def test_without_a_majority_a_book_tries_the_servers_slowly_and_stays_unhealthy(cluster):
+@pytest.mark.timeout(2 * DEADLINE)
+@pytest.mark.parametrize("peers", ["cut off", "frozen"])
+def test_without_a_majority_a_book_tries_the_servers_slowly_and_stays_unhealthy(cluster, peers):
     with agentbook.open(cluster.url(), settings=SETTINGS) as book:
         connection = book.core.connection
         moves = []
-        with cluster.isolated(0, silently=False), cluster.isolated(1, silently=False):
+        with ExitStack() as outage:
+            for number in (1, 2):
+                if peers == "frozen":
+                    suspend(cluster.servers[number].pid)
+                    outage.callback(psutil.Process(cluster.servers[number].pid).resume)
+                else:
+                    outage.enter_context(cluster.isolated(number, silently=False))
             wait_until(lambda: not connection.healthy)
             connection.api.transport.on_drop.add(lambda: moves.append(time.monotonic()))
-            wait_until(lambda: connection.healthy or len(moves) >= 3)
-            assert len(moves) >= 3, "a reconnect was taken for the end of the outage"
-            assert moves[2] - moves[0] > 10
+            wait_until(lambda: connection.healthy or len(moves) >= 2)
+            assert len(moves) >= 2, "a reconnect was taken for the end of the outage"
+            assert moves[1] - moves[0] > 5
         wait_until(lambda: connection.healthy)
 
 

@@ -111,7 +111,7 @@ class ClockSync:
             clustered = self._api.outages.clustered
             interval = _QUORUM_CHECK_SECONDS if clustered else _CLOCK_SYNC_SECONDS
             try:
-                if self._api.transport.connected and self._clock.is_stale(interval):
+                if (clustered or self._api.transport.connected) and self._clock.is_stale(interval):
                     if clustered:
                         await self._ask_leaders()
                     await self.read_once()

@@ -184,11 +184,14 @@ class Outages:
     def failing(self, since: float, error: Exception | None) -> None:
         """Record that a request has failed since `since` (monotonic). Tasks that retry forever warn once per outage."""
         now = time.monotonic()
-        if not self._disconnected and now - max(since, self._ended) >= _OUTAGE_SECONDS:
+        outlasts_failover = now - since >= _FAILOVER_SECONDS
+        fails_while_connected = not self._disconnected and now - max(since, self._ended) >= _OUTAGE_SECONDS
+        # Without a majority, a cluster's clients keep moving between its servers.
+        if fails_while_connected or (self.clustered and outlasts_failover):
             if now >= self._failed + _RETRY_SECONDS:  # Errors name their run, so keep the first of each outage.
                 self._failure = self.explain(error)
             self._failed = now
-        if now - since >= _FAILOVER_SECONDS or not isinstance(error, Undecided | None):
+        if outlasts_failover or not isinstance(error, Undecided | None):
             self._stalled = now
         if is_patient() and now - since >= _OUTAGE_SECONDS:
             self.clock.unanswered(now - since)
