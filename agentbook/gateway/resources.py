@@ -125,8 +125,10 @@ async def _state(connection: Connection, run: str, wait: float) -> RunState:
     current = await _load(connection, run)
     shown = await inputs.effective_snapshot(connection, current.snapshot)
     output = None
-    if outcome.resting(current.snapshot) and await outcome.nothing_queued(connection, current.snapshot):
+    if outcome.resting(current.snapshot) and await outcome.is_idle(connection, current.snapshot):
         output = await outcome.newest_answer(connection, current.snapshot, codec.plain)
+    elif outcome.resting(current.snapshot) and await _load(connection, run) != current:
+        return await _state(connection, run, 0)  # the run has woken meanwhile
     elif shown.status == "completed":
         output = await storage.output_of(connection, shown, codec.plain)
     info = await outcome.info_now(connection, shown)

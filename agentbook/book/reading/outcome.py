@@ -304,7 +304,7 @@ async def settled(connection: Connection, run: str, *, until_pause: bool, is_new
         if snapshot.ended or snapshot.suspended:
             is_settled = True
         elif resting(snapshot):
-            is_settled = await nothing_queued(connection, snapshot)
+            is_settled = await is_idle(connection, snapshot)
         elif _waits(snapshot):
             is_settled = len(await questions_of(connection, snapshot)) == len(asked_by(snapshot))
         else:
@@ -325,19 +325,13 @@ async def next_pending(connection: Connection, run: str, seconds: float) -> list
         if snapshot.ended:
             return []
         found = await with_positions(connection, [item async for item in waiting_in(connection, snapshot)])
-        if found or loop.time() >= end or await _is_idle(connection, snapshot):
+        if found or loop.time() >= end:
             return found
+        if not has_work(snapshot) and await is_idle(connection, snapshot):
+            return []
         # Poll instead of waiting for a new snapshot: a cell's run does not update its snapshot when it asks.
         await asyncio.sleep(min(pause, end - loop.time()))
         pause = min(pause * 2, _SOON_SECONDS)
-
-
-async def _is_idle(connection: Connection, seen: RunSnapshot) -> bool:
-    """Return True if a run has no work, and no queued message is about to wake it."""
-    if has_work(seen) or not await nothing_queued(connection, seen):
-        return False
-    current = await storage.require(connection, seen.run)  # it may have woken and read its message meanwhile
-    return current.snapshot == seen
 
 
 async def until_done_or_asking(connection: Connection, run: str) -> None:
@@ -348,10 +342,11 @@ async def until_done_or_asking(connection: Connection, run: str) -> None:
         if seen.driver == "cell":
             await next_pending(connection, run, math.inf)
             return
-        answered = resting(seen) and await nothing_queued(connection, seen)
-        idle = answered or [item async for item in waiting_in(connection, seen)]
-        # Since the snapshot was read, the run may have woken and read its queued inputs.
-        if await until(connection, run, lambda now, seen=seen, idle=idle: bool(idle) or now != seen) == seen:
+        if resting(seen) and await is_idle(connection, seen):
+            return
+        asks = [item async for item in waiting_in(connection, seen)]
+        # Since the snapshot was read, the run may have continued.
+        if await until(connection, run, lambda now, seen=seen, asks=asks: bool(asks) or now != seen) == seen:
             return
 
 
@@ -388,17 +383,22 @@ def resting(run: RunSnapshot) -> bool:
     return bool(step.wait and step.wait.modes)
 
 
-async def nothing_queued(connection: Connection, run: RunSnapshot) -> bool:
-    wait = run.step.wait
+async def is_idle(connection: Connection, seen: RunSnapshot) -> bool:
+    """Return True if no message is about to wake a run, and none has done so since the snapshot `seen`."""
+    wait = seen.step.wait
     if wait is None or not wait.modes:
         return True
-    return not await queued(connection, run.run, run.step_name, wait.modes)
+    if await queued(connection, seen.run, seen.step_name, wait.modes):
+        return False
+    # A run saves its snapshot before it reads a message, so the snapshot must be read after the queue.
+    current = await storage.require(connection, seen.run)
+    return current.snapshot == seen
 
 
 async def until_over(connection: Connection, run: str) -> None:
     while True:
         seen = await until(connection, run, lambda now: now.shown.ended)
-        if await nothing_queued(connection, seen):
+        if await is_idle(connection, seen):
             return
         await until(connection, run, lambda now, seen=seen: now != seen)
 

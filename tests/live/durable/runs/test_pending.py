@@ -3,6 +3,7 @@
 import asyncio
 import json
 import shlex
+import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from datetime import timedelta
@@ -20,7 +21,7 @@ from agentbook.base.errors import JournalTruncated, OperationRejected, OutcomeUn
 from agentbook.cli.app import app
 from agentbook.durable.journal.records import Pause, Question
 from agentbook.durable.runs import storage
-from agentbook.jetstream.client.streams import JOURNAL
+from agentbook.jetstream.client.streams import INPUTS, JOURNAL, RUNS
 
 
 @workflow("asks")
@@ -294,3 +295,39 @@ def test_pending_waits_for_a_message_that_has_not_woken_its_run_yet(new_book):
         assert not wait([pending], timeout=0.3).done
         new_book().register(agent)
         assert [item.kind for item in pending.result()] == ["approval"]
+
+
+@pytest.mark.rule("newest-answer")
+def test_wait_returns_the_answer_to_a_message_that_is_read_between_its_two_reads(new_book, monkeypatch):
+    has_snapshot, is_placed, has_looked_again = threading.Event(), threading.Event(), threading.Event()
+
+    async def model(request):
+        if not request.replies:
+            return "Old answer."
+        is_placed.set()
+        await asyncio.to_thread(has_looked_again.wait, DEADLINE)
+        return "New answer."
+
+    agent = Agent("clerk", model=model)
+    with new_book() as first:
+        first.start(agent, "Hi.", run_id="r", conversation=True).wait()
+    with open_book(settings=first.settings, engine=False) as client, ThreadPoolExecutor() as pool:
+        run = client.get("r")
+        run.follow_up("And now?")
+        last = client.core.connection.last
+
+        async def late_for_inputs(stream, subject, **options):
+            if stream == INPUTS:
+                has_snapshot.set()
+                await asyncio.to_thread(is_placed.wait, DEADLINE)
+            elif stream == RUNS and is_placed.is_set():
+                has_looked_again.set()
+            return await last(stream, subject, **options)
+
+        monkeypatch.setattr(client.core.connection, "last", late_for_inputs)
+        answer = pool.submit(run.wait, DEADLINE)
+        assert has_snapshot.wait(DEADLINE)
+        new_book().register(agent)
+        wait([answer])
+        has_looked_again.set()
+        assert answer.result() == "New answer."
