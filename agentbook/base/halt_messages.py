@@ -8,11 +8,15 @@ Lists and logs show only the first line of a stored cause. So that line also hol
 
 from __future__ import annotations
 
+from typing import Literal
+
 from agentbook.base.notices import NOT_EXECUTED, NOT_STORED, known_outcome, what_happened
 
 DETAIL = " · "
 
-_WITHOUT_MESSAGE = "\nOr continue the conversation without this message: "
+WithoutMessages = Literal["stop"] | list[str]
+"""How a halted conversation continues without messages: by a stop, or by withdrawing the inputs with these ids."""
+
 _LINES = 5
 _WIDTH = 120
 
@@ -31,22 +35,18 @@ def how_to_resume(run: str, *, in_notebook: bool) -> str:
     return f"{resume}, or rerun its script with the same run_id"
 
 
-def how_to_drop_message(run: str, unread: str | None = None) -> str:
-    """Say on a line of its own how a conversation continues without a message.
-
-    Args:
-        unread: the id of a message to which no model has replied. None if the run's own code has rejected it.
-    """
-    command = "stop()" if unread is None else f"withdraw({unread!r}), then resume"
-    return f"{_WITHOUT_MESSAGE}{handle_code(run)}.{command}"
+def how_to_drop_messages(run: str, without: WithoutMessages) -> str:
+    """Say on a line of its own how a conversation continues without the messages that may have halted it."""
+    command = ".stop()"
+    if without != "stop":
+        command = "".join(f".withdraw({request_id!r}), " for request_id in without) + "then resume"
+    return f"\nOr continue the conversation without {dropped_messages(without)}: {handle_code(run)}{command}"
 
 
-def split_drop_advice(cause: str) -> tuple[str, str | None]:
-    """Return a cause without the line of `how_to_drop_message`, and the card's command that replaces that line."""
-    rest, found, code = cause.rpartition(_WITHOUT_MESSAGE)
-    if not found or "\n" in code:
-        return cause, None
-    return rest, "stop" if code.endswith(".stop()") else "withdraw_and_resume"
+def dropped_messages(without: WithoutMessages) -> str:
+    if without == "stop" or len(without) == 1:
+        return "this message"
+    return f"these {len(without)} messages"
 
 
 def halt_message(run: str, cause: str) -> str:

@@ -27,7 +27,7 @@ from agentbook.base.errors import (
     Signal,
     UsageError,
 )
-from agentbook.base.halt_messages import DETAIL, handle_code, how_to_drop_message, how_to_resume
+from agentbook.base.halt_messages import DETAIL, WithoutMessages, handle_code, how_to_drop_messages, how_to_resume
 from agentbook.durable.calls.holds import halt_for_other_run
 from agentbook.durable.calls.replay.code_tasks import is_cancelled
 from agentbook.durable.journal.error_locations import place_in_user_code
@@ -123,8 +123,13 @@ async def _end(turn: Turn, error: BaseException) -> None:
     if isinstance(error, NotRecorded) and is_forced():  # it has its own advice, and no test resumes a run
         await turn.halt(error, cause, info)
         return
-    advice = advice or await _how_to_fix(turn, where or "")
-    await turn.halt(error, f"{cause}\n{advice}", info)
+    without = None
+    if not advice:
+        advice = _how_to_fix(turn, where or "")
+        without = await _without_messages(turn)
+    if without:
+        advice += how_to_drop_messages(turn.run, without)
+    await turn.halt(error, f"{cause}\n{advice}", info, without)
 
 
 def _explain_journal_error(turn: Turn, error: JournalError) -> str:
@@ -134,19 +139,20 @@ def _explain_journal_error(turn: Turn, error: JournalError) -> str:
     return f"{cause}\nOnce that is fixed, {how_to_restart(turn.root)}."
 
 
-async def _how_to_fix(turn: Turn, where: str) -> str:
+def _how_to_fix(turn: Turn, where: str) -> str:
     # An agent keeps the functions that it was created with, so rerunning the fixed cell alone has no effect.
     is_agent_in_cell = turn.task.snapshot.what == "agent" and where.startswith("cell [")
     again = " (also rerun the cell with `Agent(…)`)" if is_agent_in_cell else ""
-    other_way = ""
+    return f"Fix the error{again}. Completed calls are not repeated.\nThen {how_to_restart(turn.root)}."
+
+
+async def _without_messages(turn: Turn) -> WithoutMessages | None:
     if turn.state.may_drop_message and turn.root.run == turn.run:
-        other_way = how_to_drop_message(turn.run)
-    elif turn.claim.id is not None:
-        journal = await turn.journal()
-        unread = journal.writer.fold.unread_inputs()
-        if unread:
-            other_way = how_to_drop_message(turn.run, unread[-1])
-    return f"Fix the error{again}. Completed calls are not repeated.\nThen {how_to_restart(turn.root)}.{other_way}"
+        return "stop"
+    if turn.claim.id is None:
+        return None
+    journal = await turn.journal()
+    return journal.writer.fold.unread_inputs()  # all of them, because nothing shows which one caused the error
 
 
 def how_to_restart(root: RunSnapshot, ordinary: str = "") -> str:

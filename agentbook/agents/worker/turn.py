@@ -39,6 +39,7 @@ from agentbook.base.errors import (
     Signal,
     UsageError,
 )
+from agentbook.base.halt_messages import WithoutMessages
 from agentbook.durable.calls.call_code import TurnCode
 from agentbook.durable.calls.journal_services import JournalServices
 from agentbook.durable.calls.named.tool_context import ToolContext
@@ -538,7 +539,9 @@ class Turn:
             commit = await journal.commit("fail", error=info, retriable=retriable, retry_after=retry_after)
             await self.events.end(commit)
 
-    async def halt(self, raised: BaseException, cause: str, error: ErrorInfo | None = None) -> None:
+    async def halt(
+        self, raised: BaseException, cause: str, error: ErrorInfo | None = None, without: WithoutMessages | None = None
+    ) -> None:
         """Halt the run without using up an attempt. `cause` is the explanation for the user."""
         tracing.failed(self.traced.span, raised, self.redactor.report)
         self.events.halted_by = HaltSignal(self.run, cause)
@@ -551,7 +554,7 @@ class Turn:
                 self.task.request, "step.paused", reason="parked", cause=cause, error=error
             )
         else:
-            await self.events.end(await journal.pause("parked", cause=cause, error=error))
+            await self.events.end(await journal.pause("parked", cause=cause, error=error, without=without))
 
     async def abort(self, error: ErrorInfo | None = None) -> None:
         error = self.task.undoing or error

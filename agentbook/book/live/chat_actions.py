@@ -46,7 +46,8 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
         case "withdraw":
             await _withdraw(run, _text(message, "request"))
         case "withdraw_and_resume":
-            await _withdraw(run, await _unread_message(run))
+            for request_id in await _unread_messages(run, subject, since):
+                await _withdraw(run, request_id)
             await operations.resume(book.core, run.id, remote=by is not None)
         case "answer":
             answer = await _answer(run, subject, message)
@@ -133,15 +134,12 @@ async def _withdraw(run: Run, request_id: str) -> None:
         raise UsageError(result.text)
 
 
-async def _unread_message(run: Run) -> str:
-    """Return the id of the newest message that a halted run has placed, and to which no model has replied."""
-    connection = run.book.core.connection
-    current = await storage.require(connection, run.id)
-    fold = await storage.fold_of(connection, current.snapshot)
-    unread = fold.unread_inputs()
-    if not unread:
-        raise OperationRejected(f"Run {run.id} has no unread message. If it is still halted, resume it.", "moved_on")
-    return unread[-1]
+async def _unread_messages(run: Run, subject: str, since: str) -> list[str]:
+    """Return the ids of the messages to withdraw, read from the halt that the user saw."""
+    for waiting in await _pending(run, subject):
+        if waiting.since == since and isinstance(waiting.without, list):
+            return waiting.without
+    raise OperationRejected(f"Run {run.id} is no longer halted for that message. Check its state.", "moved_on")
 
 
 def _edited_arguments(message: Mapping[str, object]) -> dict[str, object]:

@@ -19,7 +19,7 @@ from agentbook.agents.worker.interceptors import load_calls
 from agentbook.agents.worker.originals import Original
 from agentbook.agents.worker.tries import EARLIER_TRY
 from agentbook.base.codec import schemas
-from agentbook.base.halt_messages import how_to_resume, split_drop_advice
+from agentbook.base.halt_messages import dropped_messages, how_to_drop_messages, how_to_resume
 from agentbook.base.notices import printable, what_happened
 from agentbook.book.runtime.core import Core
 from agentbook.durable.calls.mismatches import SET_ORDER, why_abandoned
@@ -242,8 +242,11 @@ async def _ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> As
             cause = waiting.cause
             for in_notebook in (False, True):
                 cause = cause.replace(how_to_resume(waiting.run, in_notebook=in_notebook), "resume the run")
-            cause, command = split_drop_advice(cause)
-            choices = (("Continue without this message", command),) if command else ()
+            choices = ()
+            if waiting.without:
+                cause = cause.removesuffix(how_to_drop_messages(waiting.run, waiting.without))
+                command = "stop" if waiting.without == "stop" else "withdraw_and_resume"
+                choices = ((f"Continue without {dropped_messages(waiting.without)}", command),)
             return ask(title, prose(cause, 2_000), choices, since=waiting.since)
 
 

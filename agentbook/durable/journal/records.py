@@ -16,6 +16,7 @@ from pydantic_core import PydanticSerializationError, from_json, to_json
 from agentbook.base import codec
 from agentbook.base.codec.scalars import escape_surrogates
 from agentbook.base.errors import FormatVersion, JournalError, StepMismatch, ValueNotJournalable
+from agentbook.base.halt_messages import WithoutMessages
 from agentbook.base.ids import FORMAT_VERSION, other_format
 from agentbook.base.state.values import StoredValue
 from agentbook.base.usage import Spent
@@ -767,7 +768,13 @@ class Mismatch(BaseModel, frozen=True):
 
 
 class Pause(Envelope, frozen=True):
-    """The run stopped executing in mid-turn. `over` is the limit reached, and `error` the exception from user code."""
+    """The run stopped executing in mid-turn.
+
+    Attributes:
+        over: the limit that was reached.
+        error: the exception from user code.
+        without: how the conversation can continue without the messages that may have caused `error`.
+    """
 
     kind: Literal["pause"] = "pause"
     reason: Literal["sleep", "question", "halt", "parked", "requested", "left"]
@@ -778,6 +785,7 @@ class Pause(Envelope, frozen=True):
     mismatch: Mismatch | None = None
     busy_key: BusyKey | None = None
     error: ErrorInfo | None = None
+    without: WithoutMessages | None = None
     head: int
 
 

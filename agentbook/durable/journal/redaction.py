@@ -53,6 +53,7 @@ _STRUCTURAL_FIELDS = frozenset(
         "code",
         "request",
         "subjects",
+        "without",
         "id",
         "request_id",
         "inputs",

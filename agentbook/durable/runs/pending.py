@@ -15,6 +15,7 @@ from pydantic import JsonValue
 
 from agentbook.base import codec
 from agentbook.base.errors import FormatVersion, JournalError, ResumeHalt, RunEnded, RunNotFound
+from agentbook.base.halt_messages import WithoutMessages
 from agentbook.base.ids import root_of, run_of
 from agentbook.base.notices import one_message
 from agentbook.durable.journal.approval_requests import (
@@ -77,6 +78,8 @@ class Waiting:
         position: the position of the halted call, or of the call to approve, such as ``2.1``. Otherwise "".
         runs_code: True if the call to approve runs code, so that `Run.approve` accepts ``for_run=True``.
         unsafe: True if the call to approve is unsafe, so that it is not started again after a crash.
+        without: for an ``error``, how the conversation can continue without the messages that may have caused it:
+            the request ids for `Run.withdraw`, or ``stop`` for `Run.stop`. None if there are no such messages.
     """
 
     kind: WaitingKind
@@ -99,6 +102,7 @@ class Waiting:
     position: str = ""
     runs_code: bool = False
     unsafe: bool = False
+    without: WithoutMessages | None = None
 
     @property
     def label(self) -> str:
@@ -356,7 +360,7 @@ async def _halt_of(connection: Connection, run: RunSnapshot) -> Waiting | None:
     if closed.over is not None:
         return _limit_halt(run, closed.over.bound, since)
     error = "" if closed.error is None else describe_origin(closed.error)
-    return replace(item, error=error, mismatch=closed.mismatch)
+    return replace(item, error=error, mismatch=closed.mismatch, without=closed.without)
 
 
 def _limit_halt(run: RunSnapshot, bound: str, since: str) -> Waiting:

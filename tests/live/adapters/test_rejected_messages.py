@@ -1,4 +1,4 @@
-"""A conversation continues after its function has raised an exception for a message, as a guardrail does."""
+"""A conversation continues after its function or its model has raised an exception for a message."""
 
 import threading
 
@@ -11,7 +11,9 @@ from support.processes import wait_until
 from support.steered_loops import outline
 from support.tiers import slow
 
-from agentbook import FunctionAgent, RunHalted, journaled_tools
+from agentbook import Agent, FunctionAgent, OperationRejected, RunHalted, journaled_tools
+from agentbook import open as open_book
+from agentbook.book.live.chat_actions import act
 from agentbook.testing import assert_replays
 
 
@@ -104,3 +106,34 @@ def test_a_stop_ends_an_answer_that_is_rejected_meanwhile(book, desk):
     run.follow_up("Thanks.")
     wait_until(lambda: run.inputs()[-1].state == "done")
     assert ("CN-1" in str(desk.told), desk.paid) == (True, [50])
+
+
+@pytest.mark.rule("continue-without-message")
+def test_the_button_withdraws_exactly_the_messages_that_the_halt_names(new_book):
+    async def model(request):
+        if "too long" in str(request.messages):
+            raise ValueError("refused")
+        return f"Reply {request.replies}."
+
+    agent = Agent("clerk", model=model)
+    with new_book() as first:
+        first.start(agent, "Hello.", run_id="r", conversation=True).wait()
+    with open_book(settings=first.settings, engine=False) as client:
+        client.get("r").follow_up("This is too long.", request_id="first")
+        client.get("r").follow_up("This belongs to it.", request_id="second")
+    book = new_book()
+    run = book.start(agent, "Hello.", run_id="r", conversation=True)
+    with pytest.raises(RunHalted) as halt:
+        run.wait(DEADLINE)
+    run.follow_up("This came after the halt.", request_id="third")
+    (ask,) = run.chat.asks
+    ((label, command),) = ask.choices
+    click = {"type": command, "subject": ask.subject, "since": ask.since}
+    assert book.core.service.call(act, run, click)
+    states = {item.request_id: item.state for item in run.inputs()}
+    assert [name for name, state in states.items() if state == "withdrawn"] == ["first", "second"]
+    assert (label, "withdraw" in ask.detail) == ("Continue without these 2 messages", False)
+    assert "book.get('r').withdraw('first'), .withdraw('second'), then resume" in str(halt.value)
+    assert run.wait(DEADLINE) == "Reply 1."
+    with pytest.raises(OperationRejected, match="no longer halted"):
+        book.core.service.call(act, run, click)

@@ -27,6 +27,7 @@ from agentbook.base.errors import (
     StepMismatch,
 )
 from agentbook.base.failpoints import failpoint
+from agentbook.base.halt_messages import WithoutMessages
 from agentbook.base.usage import Spent
 from agentbook.durable.calls import gate
 from agentbook.durable.calls.call_policy import Approve, CallPolicy, Reconcile, refusing_other_options
@@ -373,10 +374,13 @@ class TurnJournal:
         wait: Wait | None = None,
         cause: str | None = None,
         error: ErrorInfo | None = None,
+        without: WithoutMessages | None = None,
     ) -> Pause:
         """Pause within the turn. The pause is the holder's last record."""
         head = self.writer.fold.head or 0
         pause = Pause(reason=reason, wait=wait, subjects=[], cause=cause, error=error, head=head)
+        if without:
+            pause = pause.model_copy(update={"without": without})
         return await self._pause(pause)
 
     async def admitted(self) -> None:
