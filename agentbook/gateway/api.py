@@ -178,7 +178,7 @@ async def fork_run(run: RunId, body: bodies.ForkRequest, response: Response, boo
 
 @router.delete("/runs/{run}", tags=["runs"], status_code=204, responses=refusals({409: "It has not ended."}))
 async def delete_run(run: RunId, book: TheBook, _: MayRun) -> None:
-    """Delete an ended run permanently. Its id stays reserved for at least 30 days."""
+    """Delete an ended run permanently. Its id cannot be used again."""
     await book.core.service.acall(operations.purge(book.core, run))
 
 

@@ -61,7 +61,7 @@ from agentbook.jetstream.client.refusals import (
     Undecided,
     WrongLastSequence,
 )
-from agentbook.jetstream.client.streams import JOURNAL
+from agentbook.jetstream.client.streams import JOURNAL, REPLACE
 
 log = logging.getLogger(__name__)
 
@@ -408,7 +408,7 @@ class Writer:
                 with impatiently():
                     blob = await store_value(self._connection, place.run, large, "a memo", name=memo_name(place.step))
                 data = found.encode(to_json({"$blob": blob}))
-            await self._connection.publish(self._connection.names.memo(place.run, place.step), data)
+            await self._connection.publish(self._connection.names.memo(place.run, place.step), data, headers=REPLACE)
         except (ApiError, PublishError, PayloadTooLarge, JournalUnavailable) as error:
             log.debug("Failed to store a memo of run %s: %s", place.run, error)
 

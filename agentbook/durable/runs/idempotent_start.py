@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from datetime import datetime, timedelta
 
 from pydantic import JsonValue
 
@@ -15,7 +14,7 @@ from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.redaction_notices import announce
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.dispatching import ensure
-from agentbook.durable.runs.snapshots import CELL_TYPE, PURGED_HOURS, RunSnapshot
+from agentbook.durable.runs.snapshots import CELL_TYPE, RunSnapshot
 from agentbook.durable.runs.storage import Versioned
 from agentbook.durable.runs.transitions import with_clocks_started
 from agentbook.jetstream.client.connection import Connection
@@ -95,16 +94,9 @@ def attachable(run: RunSnapshot, requested: RunSnapshot) -> None:
 
 
 def refuse_purged(run: RunSnapshot) -> None:
-    if run.reserved:
-        raise RunEnded(
-            f"Run {run.run} was purged. It made unsafe calls, so its id cannot be used again. To repeat its work, use "
-            "another id."
-        )
     if run.status == "purged":
-        purged_at = run.final.at if run.final else None
-        free = datetime.fromisoformat(purged_at or run.created) + timedelta(hours=PURGED_HOURS)
         raise RunEnded(
-            f"Run {run.run} was purged, and its id is reserved until {free:%Y-%m-%d %H:%M} UTC. Use another id."
+            f"Run {run.run} was purged, and its id cannot be used again. To repeat its work, use another id."
         )
 
 

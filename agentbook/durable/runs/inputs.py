@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Collection
+from functools import partial
 from typing import Literal, NamedTuple, cast, get_args
 
 from pydantic import BaseModel, ConfigDict, JsonValue, ValidationError
@@ -61,7 +62,7 @@ from agentbook.durable.runs.write_notices import empty_queues
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.messages import Message
 from agentbook.jetstream.client.refusals import Stored
-from agentbook.jetstream.client.streams import INPUTS
+from agentbook.jetstream.client.streams import INPUTS, REPLACE
 
 Mode = Literal["steer", "follow_up", "answer", "early"]
 State = Literal["queued", "reserved", "placed", "done", "withdrawn", "unanswered", "closed", "refused"]
@@ -295,7 +296,9 @@ async def listed(connection: Connection, run: str, step: str, *, rare: bool = Fa
         newest = await connection.last(INPUTS, subject, rare=rare)
         if newest is None:
             return []
-        found = [_read(stored) async for stored in connection.read(INPUTS, subject)]
+        # A killed server may not have deleted an input's earlier state, so only the last one counts.
+        latest = {stored.subject: stored async for stored in connection.read(INPUTS, subject)}
+        found = [_read(stored) for stored in latest.values()]
         if max((item.seq for item in found), default=0) >= newest.seq:
             return sorted(found, key=lambda item: item.order)
         await asyncio.sleep(pause)
@@ -467,11 +470,15 @@ def _read(stored: Stored) -> StoredInput:
 async def _write(connection: Connection, new_input: StoredInput, expect: int) -> StoredInput | None:
     subject = _subject(connection, new_input.run, new_input.step, new_input.request_id)
     what = f"input {new_input.request_id} of run {new_input.run}"
-    ttl = SETTLED_TTL if new_input.state in SETTLED else None
-    seq = await compare_and_swap(connection, INPUTS, subject, new_input.encode(), expect, what=what, ttl=ttl)
+    replace = partial(compare_and_swap, connection, INPUTS, subject, new_input.encode(), what=what, headers=REPLACE)
+    seq = await replace(expect)
     empty_queues(connection).notice()  # a fork must find the inputs that it has copied, even if a notice is lost
     if seq is None:
         return None
+    if new_input.settled:
+        # Only a second copy expires. If the server dies before it has deleted the state that a write replaces, the
+        # expiry then uncovers a settled input instead of a queued one (internals/storage.md, Replaced entries).
+        seq = await replace(seq, ttl=SETTLED_TTL) or seq
     return new_input.model_copy(update={"seq": seq})
 
 

@@ -30,7 +30,7 @@ from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
 from agentbook.durable.runs.control import end
 from agentbook.durable.runs.inputs import effective_snapshot
-from agentbook.durable.runs.snapshots import PURGED_HOURS, Final, RunSnapshot, StepSnapshot
+from agentbook.durable.runs.snapshots import Final, RunSnapshot, StepSnapshot
 from agentbook.durable.runs.timers import now_of
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.refusals import PublishError
@@ -39,8 +39,8 @@ from agentbook.jetstream.client.streams import DEAD, HISTORY, INPUTS, JOURNAL, M
 
 log = logging.getLogger(__name__)
 
-TOMBSTONE_TTL = f"{PURGED_HOURS}h"
-"""How long a purged run's id stays reserved: 30 days, longer than any stalled worker is expected to survive."""
+TOMBSTONE_TTL = "720h"
+"""How long a purged journal stays fenced: 30 days, longer than any stalled worker is expected to survive."""
 
 _VALUE_SECONDS = 3600.0
 """Grace period for a large value, which is stored before the record or run that refers to it."""
@@ -154,8 +154,8 @@ def _content_subjects(names: Names, run: str) -> dict[str, str]:
 async def purge(connection: Connection, run: str, *, sweep: bool = True) -> None:
     """Delete an ended run, or the journals of a run whose snapshot is gone. Idempotent, even after a crash.
 
-    The id stays reserved for 30 days. If the run made an unsafe call, the id is reserved permanently, because
-    re-running the script or cell would repeat that call.
+    The emptied snapshot stays, and reserves the id. Without it, a killed server could bring an earlier snapshot back
+    (internals/storage.md, Replaced entries).
 
     Args:
         sweep: False leaves the values of its state to one sweep after many purges, because each reads all ownerships.
@@ -197,8 +197,7 @@ async def _mark_purged(connection: Connection, run: str) -> str:
         if snapshot.fork is None and snapshot.origin and snapshot.origin.turn:
             origin = snapshot.origin
         emptied = _tombstone(snapshot, now_of(connection)).model_copy(update={"reserved": reserved, "origin": origin})
-        ttl = None if reserved else TOMBSTONE_TTL
-        if await storage.save(connection, emptied, current.seq, ttl=ttl) is not None:
+        if await storage.save(connection, emptied, current.seq) is not None:
             failpoint("after_save")
             return step
 

@@ -26,9 +26,6 @@ Status = Literal[
 MAIN_STEP = "main"
 """The ``{step}`` token in the NATS subjects and idempotency keys of every run that is not an agent."""
 
-PURGED_HOURS = 720
-"""How long the id of a purged run stays taken, unless it is `reserved` permanently."""
-
 CELL_TYPE = "cell"
 """The run type of runs that a notebook cell executes itself. No worker serves this type."""
 
@@ -344,7 +341,7 @@ class RunSnapshot(_SnapshotPart):
         made_by: digests of the code that last executed the run (`Provenance`).
         exported: set if a worker may resume the run with changed code: ``*``, or the ``module:variable`` of a script.
         version: the declared version that the run is pinned to, or None.
-        reserved: True for a purged run that made an unsafe call. Its id can never be reused.
+        reserved: True for a purged run that made an unsafe call or started another run.
         fork: set if the run is a fork, or a sub-agent of one.
         as_try: set if the run is a try. Its sub-agents use that of their root.
         stepping: True if each tool call and step waits for an approval (``step=True``).

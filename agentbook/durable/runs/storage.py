@@ -231,13 +231,10 @@ def decode_snapshot(data: bytes, run: str) -> RunSnapshot:
     raise other_format(f"run {run}", repr(fields.get("v")))
 
 
-async def save(
-    connection: Connection, snapshot: RunSnapshot, expect: int, *, ttl: str | None = None, quiet: bool = False
-) -> Versioned | None:
+async def save(connection: Connection, snapshot: RunSnapshot, expect: int, *, quiet: bool = False) -> Versioned | None:
     """Store a run's next snapshot, or return None on a conflict.
 
     Args:
-        ttl: its time to live; None means no expiry.
         quiet: spare those who wait for the run from decoding it. They see it only when they poll.
     """
     subject = connection.names.run(snapshot.run)
@@ -245,9 +242,10 @@ async def save(
     data = snapshot.encode()
     key = (connection, snapshot.run)
     outcome = _saving[key] = asyncio.get_running_loop().create_future()
+    headers = {QUIET: "1"} if quiet else None
     saved = None
     try:
-        seq = await compare_and_swap(connection, RUNS, subject, data, expect, what=what, ttl=ttl, quiet=quiet)
+        seq = await compare_and_swap(connection, RUNS, subject, data, expect, what=what, headers=headers)
         if seq is not None:
             saved = Versioned(snapshot, seq)
         return saved
@@ -277,7 +275,7 @@ async def compare_and_swap(
     *,
     what: str,
     ttl: str | None = None,
-    quiet: bool = False,
+    headers: Mapping[str, str] | None = None,
 ) -> int | None:
     """Write to a subject if its last sequence is `expect` (0: the subject is empty).
 
@@ -291,9 +289,7 @@ async def compare_and_swap(
         JournalUnavailable: the outcome stayed undecided. Also raises the errors of `store`.
     """
     write = os.urandom(8).hex()
-    headers = {_WRITE: write}
-    if quiet:
-        headers[QUIET] = "1"
+    headers = {**(headers or {}), _WRITE: write}
     for pause in _RETRY_SECONDS:
         try:
             ack = await store(connection, subject, data, what=what, expect=expect, ttl=ttl, headers=headers)

@@ -19,7 +19,7 @@ from agentbook.base.concurrency import for_each
 from agentbook.base.failpoints import failpoint
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.refusals import Stored
-from agentbook.jetstream.client.streams import PAYLOADS
+from agentbook.jetstream.client.streams import PAYLOADS, REPLACE
 
 AT_ONCE = 16
 """How many objects are stored, fetched or deleted concurrently."""
@@ -35,7 +35,6 @@ _PAGE = 2**20
 
 _DIGESTS_PER_MESSAGE = 1000
 _READS = 3
-_REPLACE = {"Nats-Rollup": "sub"}
 
 
 class SharedObjects:
@@ -84,7 +83,7 @@ class SharedObjects:
             subject = f"{self._objects}.{digest}.{count}.{index}"
             async with self._chunk_slots if count > 1 else nullcontext():
                 await self._connection.publish_decided(
-                    subject, data[index * size : (index + 1) * size], headers=_REPLACE
+                    subject, data[index * size : (index + 1) * size], headers=REPLACE
                 )
 
         await for_each(range(count), _CHUNKS_AT_ONCE, put)

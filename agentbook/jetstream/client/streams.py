@@ -61,8 +61,13 @@ _FORMAT = "agentbook.format"
 FORMAT_NOTE = {_FORMAT: str(FORMAT_VERSION)}
 """The metadata entry for the storage format version."""
 
+REPLACE = {"Nats-Rollup": "sub"}
+"""The header of a message that deletes the earlier ones on its subject, also from the server's files."""
+
 _DAY = 86_400 * 10**9
 
+# This limit only hides the earlier messages. A killed server brings them back if the newest is gone, so that one must
+# not expire or be deleted (internals/storage.md, Replaced entries).
 _NEWEST: Json = {"max_msgs_per_subject": 1}
 # For state that a run needs: messages never expire and are never evicted by newer ones.
 _KEPT: Json = {"max_age": 0, "discard": "new"}
@@ -187,8 +192,9 @@ def layout(book: Names) -> dict[str, Json]:
             "subjects": [book.subject("memo", "*", "*")],
             "max_age": 0,
             "discard": "old",
-            **_NEWEST,
+            "max_msgs_per_subject": 2,  # with 1, the limit would hide the earlier memo before `REPLACE` deletes it
             "allow_direct": True,
+            "allow_rollup_hdrs": True,
         },
         TASKS: {
             "subjects": [book.subject("task", ">")],
@@ -211,18 +217,12 @@ def layout(book: Names) -> dict[str, Json]:
         INPUTS: {
             "subjects": [book.subject("input", "*", "*", "*")],
             **_KEPT,
-            **_NEWEST,
+            "max_msgs_per_subject": -1,
             "allow_direct": True,
             "allow_msg_ttl": True,
+            "allow_rollup_hdrs": True,
         },
-        # A purged run's snapshot carries a TTL.
-        RUNS: {
-            "subjects": [book.subject("run", "*")],
-            **_KEPT,
-            **_NEWEST,
-            "allow_direct": True,
-            "allow_msg_ttl": True,
-        },
+        RUNS: {"subjects": [book.subject("run", "*")], **_KEPT, **_NEWEST, "allow_direct": True},
         DEAD: {
             "subjects": [book.subject("dead", ">")],
             "max_age": 30 * _DAY,
@@ -436,7 +436,7 @@ class Blobs:
             "options": {"max_chunk_size": _CHUNK},
         }
         await self._connection.publish_decided(
-            self._metadata_subject(name), json.dumps(description).encode(), headers={"Nats-Rollup": "sub"}
+            self._metadata_subject(name), json.dumps(description).encode(), headers=REPLACE
         )
         if old is not None:
             await self._connection.purge(PAYLOADS, self._chunks_subject(old["nuid"]))

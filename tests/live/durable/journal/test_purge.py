@@ -18,6 +18,7 @@ from agentbook.base.errors import Fenced, OperationRejected, RunEnded, RunNotFou
 from agentbook.cli.app import app
 from agentbook.durable.calls.positional.claiming import Limits
 from agentbook.durable.journal.records import Purged
+from agentbook.durable.runs import storage
 from agentbook.durable.runs.retention import purge_journal
 from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.client.refusals import WrongLastSequence
@@ -78,9 +79,9 @@ def test_purge_leaves_only_two_tombstones_without_content(book, large):
         snapshot = await book.core.connection.last(RUNS, names.run("r"))
         return journal, snapshot
 
-    for tombstone in book.core.service.call(stored):
-        assert b"secret" not in tombstone.data
-        assert tombstone.headers["Nats-TTL"] == "720h"
+    tombstones = book.core.service.call(stored)
+    assert not any(b"secret" in tombstone.data for tombstone in tombstones)
+    assert [tombstone.headers.get("Nats-TTL") for tombstone in tombstones] == ["720h", None]
 
 
 def test_purged_run_can_be_inspected_and_reports_its_status(book, large):
@@ -102,17 +103,17 @@ def test_purged_run_can_be_inspected_and_reports_its_status(book, large):
         run.resolve("r.agent.0.0", value=1)
 
 
+@pytest.mark.rule("ids-are-not-reused")
 def test_the_id_of_a_purged_run_is_refused(book, large):
     book.start(large, "q", run_id="r").wait()
     book.purge("r")
     for _ in range(2):
-        with pytest.raises(RunEnded, match=r"reserved until"):
+        with pytest.raises(RunEnded, match="its id cannot be used again"):
             book.start(large, "q", run_id="r")
 
 
-@pytest.mark.rule("ids-are-not-reused")
 @pytest.mark.parametrize("caller", ["agent", "sub-agent", "step"])
-def test_the_id_of_a_purged_run_that_made_an_unsafe_call_is_refused_permanently(book, caller):
+def test_a_purged_run_remembers_that_it_made_an_unsafe_call(book, caller):
     @tool(replay="unsafe")
     def pay() -> str:
         return "paid"
@@ -127,12 +128,7 @@ def test_the_id_of_a_purged_run_that_made_an_unsafe_call_is_refused_permanently(
     what = {"agent": payer, "sub-agent": desk, "step": order}[caller]
     book.start(what, "q", run_id="r").wait()
     book.purge("r")
-    assert (
-        "Nats-TTL"
-        not in book.core.service.call(book.core.connection.last, RUNS, book.core.connection.names.run("r")).headers
-    )
-    with pytest.raises(RunEnded, match="made unsafe calls, so its id cannot be used again"):
-        book.start(what, "q", run_id="r")
+    assert book.core.service.call(storage.require, book.core.connection, "r").snapshot.reserved
 
 
 def test_journal_tombstone_alone_reserves_the_id(book, large):

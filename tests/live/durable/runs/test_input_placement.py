@@ -267,9 +267,9 @@ async def test_state_change_with_a_lost_ack_is_recognized(talk, monkeypatch):
 
     monkeypatch.setattr(type(talk.connection), "publish_decided", twice)
     given = await inputs.get(talk.connection, talk.run, "agent", "a")
-    moved = await inputs.move(talk.connection, given, state="withdrawn")
+    moved = await inputs.move(talk.connection, given, state="reserved")
     assert moved is not None, "taken for another's move"
-    assert (moved.state, moved.seq) == ("withdrawn", lost[0].seq)
+    assert (moved.state, moved.seq) == ("reserved", lost[0].seq)
     stored = await talk.connection.last(INPUTS, talk.connection.names.input(talk.run, "agent", "a"))
     assert stored.seq == lost[0].seq
 

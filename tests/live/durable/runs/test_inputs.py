@@ -262,8 +262,8 @@ def test_settled_input_expires_after_seven_days_and_a_queued_one_never(book):
     assert ttl() is None
     listener.gate.set()
     run.wait()
-    wait_until(lambda: states(run)["a"] == "done")
-    assert ttl() == "168h"
+    wait_until(ttl)
+    assert (states(run)["a"], ttl()) == ("done", "168h")
 
 
 @pytest.mark.rule("messages-are-read-once")
