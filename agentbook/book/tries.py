@@ -341,7 +341,7 @@ async def _add_fork(connection: Connection, builder: LedgerBuilder, fork: str) -
     if current is None:
         return False
     if current.snapshot.status == "purged":
-        if current.snapshot.reserved:
+        if current.snapshot.had_effects:
             builder.veto = "purged"
         return False
     _, calls = await read_histories(connection, current.snapshot, large_values=True)

@@ -228,7 +228,7 @@ async def _refuse_edited_rows(connection: Connection, batch: Batch, omitted: Seq
     """Refuse new rows if an omitted row has made an unsafe call, or still may: one of them may be that row, edited."""
     for name in omitted:
         run = (await storage.require(connection, name)).snapshot
-        if run.reserved or await made_unsafe_call(connection, run):
+        if await made_unsafe_call(connection, run):
             what = "made unsafe calls"
             advice = ""
         elif run.ended or (isinstance(batch.what, BaseAgent) and batch.what.read_only):

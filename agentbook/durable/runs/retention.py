@@ -191,12 +191,13 @@ async def _mark_purged(connection: Connection, run: str) -> str:
             raise UsageError(f"Cannot purge run {run}: it is {snapshot.status}. Cancel it first.")
         if snapshot.status == "purged":
             return step
-        reserved = snapshot.parent is None and await made_unsafe_call(connection, snapshot)
+        had_effects = snapshot.parent is None and await made_unsafe_call(connection, snapshot)
         # A `%%turn` cell finds its tries by their origin, also after an edit of its text.
         origin = None
         if snapshot.fork is None and snapshot.origin and snapshot.origin.turn:
             origin = snapshot.origin
-        emptied = _tombstone(snapshot, now_of(connection)).model_copy(update={"reserved": reserved, "origin": origin})
+        kept = {"had_effects": had_effects, "origin": origin}
+        emptied = _tombstone(snapshot, now_of(connection)).model_copy(update=kept)
         if await storage.save(connection, emptied, current.seq) is not None:
             failpoint("after_save")
             return step
@@ -223,12 +224,12 @@ async def _purge(connection: Connection, run: str) -> None:
 
 
 async def made_unsafe_call(connection: Connection, run: RunSnapshot) -> bool:
-    if run.reserved or run.starts_from is not None:
+    if run.had_effects or run.starts_from is not None:
         return True
     try:
         records = await read_journal(connection, run.run, run.step_name)
     except JournalError as error:
-        log.warning("The id of run %s stays reserved, because its journal cannot be read: %s", run.run, error)
+        log.warning("Run %s is taken to have had effects, because its journal cannot be read: %s", run.run, error)
         return True
     if any(isinstance(record, ToolIntent | StepAttempt) and record.replay == "unsafe" for record in records):
         return True

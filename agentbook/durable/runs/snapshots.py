@@ -341,7 +341,7 @@ class RunSnapshot(_SnapshotPart):
         made_by: digests of the code that last executed the run (`Provenance`).
         exported: set if a worker may resume the run with changed code: ``*``, or the ``module:variable`` of a script.
         version: the declared version that the run is pinned to, or None.
-        reserved: True for a purged run that made an unsafe call or started another run.
+        had_effects: True for a purged run that made an unsafe call or started another run.
         fork: set if the run is a fork, or a sub-agent of one.
         as_try: set if the run is a try. Its sub-agents use that of their root.
         stepping: True if each tool call and step waits for an approval (``step=True``).
@@ -377,7 +377,7 @@ class RunSnapshot(_SnapshotPart):
     made_by: str | None = None
     exported: str | None = None
     version: str | None = None
-    reserved: bool = False
+    had_effects: bool = False
     fork: Fork | None = None
     as_try: Try | None = None
     stepping: bool = False

@@ -128,7 +128,7 @@ def test_a_purged_run_remembers_that_it_made_an_unsafe_call(book, caller):
     what = {"agent": payer, "sub-agent": desk, "step": order}[caller]
     book.start(what, "q", run_id="r").wait()
     book.purge("r")
-    assert book.core.service.call(storage.require, book.core.connection, "r").snapshot.reserved
+    assert book.core.service.call(storage.require, book.core.connection, "r").snapshot.had_effects
 
 
 def test_journal_tombstone_alone_reserves_the_id(book, large):
