@@ -190,6 +190,8 @@ class ForkInterceptor(Copier):
     def __call__(self, call: NewCall) -> Decision | None:
         if isinstance(call, NewStep) and call.role is not None and call.role.is_bookkeeping:
             return None
+        if call.kind == "question" and key_of_approval(call.key):
+            return None  # an edited file could offer an ordinary question's answer in its place
         # What happens inside a tool or a step belongs to that call, which is running for real.
         if not call.within:
             copied = self.copy(call, may_match=not self._follows_own_effect(call))
