@@ -30,6 +30,9 @@ from agentbook.models.plain_values import as_text, readable
 from agentbook.views.highlighting import colored, highlighted, language_of, listing, tokens
 from agentbook.views.untrusted_text import PROSE, prose, sentence, visible
 
+MOST_EXPANSION = 16 * 2**20
+"""The limit of `codec.untrusted` for a value that is displayed, whose text takes many times its size."""
+
 _ROWS_IN_SIGHT = 8  # in the lowest `.ab-frame` of view_chat.css
 _COLUMNS = 40
 _CELL = 200
@@ -159,7 +162,7 @@ def _by_name(stored: dict[str, JsonValue]) -> JsonValue:
 
 def _decoded(stored: JsonValue, tag: str) -> JsonValue:
     if len(as_json(stored)) <= _DECODED_CHARACTERS:
-        with suppress(*_UNREADABLE), codec.untrusted():
+        with suppress(*_UNREADABLE), codec.untrusted(MOST_EXPANSION):
             return outline(codec.encode(readable(codec.decode(stored))))
     return f"({tag})"
 
@@ -271,7 +274,7 @@ def _is_serialized(value: dict[str, JsonValue]) -> bool:
     """Return whether an object is a table or an array, and nothing more. A model can write any ``$type``."""
     if not _OPAQUE.fullmatch(str(value.get("$type"))) or len(as_json(value)) > LIVE.image:
         return False
-    with suppress(*_UNREADABLE), codec.untrusted():
+    with suppress(*_UNREADABLE), codec.untrusted(MOST_EXPANSION):
         return codec.equal(codec.encode(codec.decode(value)), value)
     return False
 
@@ -389,7 +392,7 @@ def _stored_table(table: StoredTable, limits: DisplayLimits) -> str:
     if table.rows > limits.rows * _DECODED_PER_SHOWN:
         return note(f"A table of {table.rows:,} rows is too large to show here.")
     try:
-        with codec.untrusted():
+        with codec.untrusted(MOST_EXPANSION):
             decoded: Any = codec.decode(table.stored)
     except JournalError as error:
         return note(sentence(str(error), 400))

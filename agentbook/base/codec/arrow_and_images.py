@@ -19,8 +19,9 @@ from typing import Any, NamedTuple
 from pydantic import JsonValue
 
 from agentbook.base import media_types
-from agentbook.base.codec import buffers, columns
+from agentbook.base.codec import arrow_streams, buffers, columns
 from agentbook.base.codec.scalars import TAG, Fields, Reader, Unstorable, bytes_to_text
+from agentbook.base.codec.untrusted_files import expect_size
 from agentbook.base.optional_libraries import loaded_class
 
 LIBRARIES = frozenset({"pyarrow", "polars", "PIL", "matplotlib"})
@@ -120,6 +121,7 @@ def to_stored(value: Any) -> Fields | None:
         if getattr(value, "n_frames", 1) > 1:
             raise Unstorable("an image with several frames is not serializable; pass a list of its frames")
         url = image_url(value, "png" if value.mode in _PNG_MODES else "tiff")
+        _opened_image(url)  # Pillow writes images that it refuses to open, because of their size
         return {TAG: "PIL.Image", "fields": {"url": url}}
     figure = value.figure.figure if isinstance(value, loaded_class("matplotlib.axes", "Axes")) else value
     if isinstance(figure, loaded_class("matplotlib.figure", "Figure")):
@@ -136,7 +138,7 @@ def image_url(image: Any, kind: str = "png") -> str:
     if kind == "png" and image.mode not in _PNG_MODES:
         image = image.convert("RGB")
     file = BytesIO()
-    image.save(file, kind)
+    image.save(file, kind, compression="raw")  # a TIFF image would otherwise keep the compression of its file
     return _url(kind, file)
 
 
@@ -207,6 +209,7 @@ def _polars_ipc(frame: Any) -> bytes:
 def _arrow_from_stored(stored: Any, _: Reader) -> object:
     library, _dot, name = stored["kind"].partition(".")
     streams = map(buffers.take, stored["columns"]) if "columns" in stored else [b64decode(stored["base64"])]
+    streams = map(_checked_stream, streams)
     if library == "polars":
         frame = _read_polars(streams)
         return frame.to_series() if name == "Series" else frame
@@ -225,6 +228,11 @@ def _arrow_from_stored(stored: Any, _: Reader) -> object:
     return columns.one_chunk(table[0])
 
 
+def _checked_stream(data: bytes | bytearray) -> bytes | bytearray:
+    expect_size(8 * arrow_streams.declared_cells(data), len(data))
+    return data
+
+
 def _read_polars(streams: Iterable[bytes | bytearray]) -> Any:
     pl = import_module("polars")
     try:
@@ -235,8 +243,22 @@ def _read_polars(streams: Iterable[bytes | bytearray]) -> Any:
 
 
 def _image_from_stored(stored: Any, _: Reader) -> object:
-    file = BytesIO(b64decode(stored["fields"]["url"].partition(",")[2]))
-    return import_module("PIL.Image").open(file, formats=["PNG", "TIFF"]).copy()
+    url = stored["fields"]["url"]
+    image = _opened_image(url)
+    if image.info.get("compression", "raw") != "raw":  # libtiff allocates whole tiles, whatever the image's size is
+        raise ValueError("the TIFF image is compressed, so agentbook did not write it")
+    bytes_per_pixel = 1 if image.mode in ("1", "L", "P") else 4
+    expect_size(image.height * (8 + image.width * bytes_per_pixel), len(url))  # Pillow keeps a pointer to each row
+    image = image.copy()
+    texts = [text for text in image.info.values() if isinstance(text, str | bytes)]  # Pillow limits those of one image
+    expect_size(sum(map(len, texts)), len(url))
+    return image
+
+
+def _opened_image(url: str) -> Any:
+    """Read only the header of an image."""
+    file = BytesIO(b64decode(url.partition(",")[2]))
+    return import_module("PIL.Image").open(file, formats=["PNG", "TIFF"])
 
 
 FROM_STORED: dict[str, Callable[[Any, Reader], object]] = {ARROW: _arrow_from_stored, "PIL.Image": _image_from_stored}

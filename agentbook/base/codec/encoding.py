@@ -336,7 +336,7 @@ _JSON_ATOMS = frozenset({str, int, float, bool, type(None)})
 
 
 def _tagged(stored: Fields) -> object:
-    tag = cast(str, stored[TAG])
+    tag = str(stored[TAG])
     read = _READERS.get(tag)
     if read is None:
         raise FormatVersion(f"Unknown serialized type {tag!r}. Upgrade agentbook to read this value.")
@@ -358,12 +358,19 @@ def _items(stored: Fields, read: Reader) -> list[Any]:
     return [read(item) for item in cast(list[JsonValue], stored["items"])]
 
 
+def _range(stored: Any, _: Reader) -> range:
+    numbers = range(stored["start"], stored["stop"], stored["step"])
+    untrusted_files.expect_items((numbers.stop - numbers.start) // numbers.step)
+    return numbers
+
+
 def _scalar_reader(read: Callable[[Any], object]) -> Callable[[Any, Reader], object]:
     return lambda stored, _: read(stored)
 
 
 _READERS: dict[str, Callable[[Any, Reader], object]] = {
     "tuple": lambda stored, read: tuple(_items(stored, read)),
+    "range": _range,
     "set": lambda stored, read: set(_items(stored, read)),
     "frozenset": lambda stored, read: frozenset(_items(stored, read)),
     "dict": lambda stored, read: {read(key): read(item) for key, item in stored["items"]},

@@ -7,6 +7,7 @@ finds it identical. With out-of-band buffers, which are for large tables, it che
 from __future__ import annotations
 
 import base64
+import math
 import sys
 from collections.abc import Callable
 from datetime import timezone
@@ -27,6 +28,7 @@ from agentbook.base.codec.scalars import (
     zone_from_stored,
     zone_to_stored,
 )
+from agentbook.base.codec.untrusted_files import expect_items
 
 _KINDS = frozenset("biufcMmSU")
 _WIDEST = {"f": 8, "c": 16}  # The maximum item size in bytes. Wider floats are platform-dependent.
@@ -233,12 +235,20 @@ def _in_standard_zones(pd: Any, value: Any) -> Any:
 
 
 def _frame_from_stored(pd: Any, stored: Any, read: Reader) -> object:
-    index: Any = read(stored["index"])
+    index = _row_labels(pd, stored, read)
     series = {n: _series(pd, data, index, read) for n, data in enumerate(stored["data"])}
     frame = pd.DataFrame(series, index=index)
     frame.columns = read(stored["columns"])
     frame.attrs = read(stored.get("attrs", {}))
     return frame
+
+
+def _row_labels(pd: Any, table: Any, read: Reader) -> Any:
+    """Read a table's index. A range may have any length here, because `_series` compares it with the columns."""
+    index = table["index"]
+    if table["data"] and index[TAG] == "pandas.RangeIndex":
+        return _range_of(pd, index, read)
+    return read(index)
 
 
 def _series(pd: Any, stored: Any, index: Any, read: Reader) -> Any:
@@ -249,7 +259,7 @@ def _series(pd: Any, stored: Any, index: Any, read: Reader) -> Any:
 
 
 def _series_from_stored(pd: Any, stored: Any, read: Reader) -> object:
-    series = _series(pd, stored["data"], read(stored["index"]), read)
+    series = _series(pd, stored["data"], _row_labels(pd, stored, read), read)
     series.name = read(stored["name"])
     series.attrs = read(stored.get("attrs", {}))
     return series
@@ -264,6 +274,12 @@ def _index_from_stored(pd: Any, stored: Any, read: Reader) -> object:
 
 
 def _range_from_stored(pd: Any, stored: Any, read: Reader) -> object:
+    index = _range_of(pd, stored, read)
+    expect_items(len(index))
+    return index
+
+
+def _range_of(pd: Any, stored: Any, read: Reader) -> Any:
     return pd.RangeIndex(stored["start"], stored["stop"], stored["step"], name=read(stored["name"]))
 
 
@@ -346,7 +362,10 @@ def _array_from_stored(stored: Any, read: Reader) -> object:
         array = np.frombuffer(binary_of(stored), dtype=dtype)
         if dtype.kind == "U" and array.view(f"{dtype.str[0]}u4").max(initial=0) > sys.maxunicode:
             raise ValueError("a string has an invalid character")
-    return array.reshape(stored["shape"])
+    array = array.reshape(stored["shape"])
+    if not array.size:
+        expect_items(math.prod(filter(None, array.shape)))
+    return array
 
 
 def _scalar_to_stored(value: Any, part: Part) -> Fields:

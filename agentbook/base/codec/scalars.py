@@ -257,7 +257,6 @@ FROM_STORED: dict[str, Callable[[Any], object]] = {
     "bytearray": binary_of,
     "complex": lambda stored: complex(float(stored["real"]), float(stored["imag"])),
     "path": _path_from_stored,
-    "range": lambda stored: range(stored["start"], stored["stop"], stored["step"]),
     "timezone": lambda stored: zone_from_stored(stored["zone"]),
     "arrow": lambda stored: import_module("arrow").Arrow.fromdatetime(_datetime_from_stored(stored["value"])),
     "pendulum": _pendulum_from_stored,

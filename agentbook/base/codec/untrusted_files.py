@@ -2,6 +2,8 @@
 
 A stored value names its class, so the file's author can choose any class that this process has loaded. Most objects are
 restored field by field, without calling their class. Inside `untrusted`, every other object is restored as plain data.
+
+A few bytes can also declare a huge image, table or range. Inside `untrusted`, such expansion has a limit.
 """
 
 # pyright: basic
@@ -20,8 +22,29 @@ from pydantic import BaseModel
 from agentbook.base.codec.class_names import known_class
 from agentbook.base.codec.field_types import checksums
 from agentbook.base.codec.scalars import TAG, TYPES
+from agentbook.base.errors import JournalError
 
-_untrusted = ContextVar("untrusted", default=False)
+MOST_EXPANSION = 256 * 2**20
+"""The bytes by which the values of one `untrusted` block may exceed `_USUAL_RATIO` times their stored size."""
+
+_USUAL_RATIO = 100
+
+
+@dataclasses.dataclass
+class Reading:
+    """What has happened in an `untrusted` block.
+
+    Attributes:
+        expansion: the bytes that count towards `limit`.
+        withheld: the classes whose objects have stayed plain data.
+    """
+
+    limit: int
+    expansion: int = 0
+    withheld: list[str] = dataclasses.field(default_factory=list)
+
+
+_untrusted: ContextVar[Reading | None] = ContextVar("untrusted", default=None)
 
 _VALUE_MODULES = ("fractions", "ipaddress", "re", "zoneinfo", "pydantic.networks", "pydantic.types")
 """The modules whose classes may parse a stored value."""
@@ -33,18 +56,45 @@ _NEVER_CALLED = ("__init__", "__post_init__", "__repr__", "__str__", "__annotate
 
 
 @contextmanager
-def untrusted() -> Generator[None]:
+def untrusted(limit: int = MOST_EXPANSION) -> Generator[Reading]:
     """Within this block, `decode` calls no validator, default factory or special method of a stored class."""
-    before = _untrusted.set(True)
+    reading = Reading(limit)
+    before = _untrusted.set(reading)
     try:
-        yield
+        yield reading
     finally:
         _untrusted.reset(before)
 
 
+def expect_size(size: int, stored_size: int = 0) -> None:
+    """Raise `JournalError` if an untrusted value would expand too far. Call it before allocating `size` bytes."""
+    reading = _untrusted.get()
+    if reading is None:
+        return
+    reading.expansion += max(0, size - _USUAL_RATIO * stored_size)
+    if reading.expansion > reading.limit:
+        raise JournalError(
+            f"A stored value would expand by more than {reading.limit // 2**20} MB, which is the limit for untrusted "
+            "data. If you trust its author, pass trusted=True to output() or fork()."
+        )
+
+
+def expect_items(count: int) -> None:
+    """Like `expect_size`, for items that take no stored bytes, and become objects once something iterates over them."""
+    expect_size(64 * count)
+
+
 def must_stay_plain(stored: Any) -> bool:
     """Return True if a serialized object is untrusted, and restoring it could run code of its class."""
-    if not _untrusted.get() or stored[TAG] == "enum":
+    reading = _untrusted.get()
+    if reading is None or not _could_run_code(stored):
+        return False
+    reading.withheld.append(str(stored["class"]))
+    return True
+
+
+def _could_run_code(stored: Any) -> bool:
+    if stored[TAG] == "enum":
         return False
     cls = known_class(str(stored["class"]))
     if not isinstance(cls, type):

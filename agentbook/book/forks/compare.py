@@ -29,6 +29,7 @@ from agentbook.views import tables, words
 from agentbook.views.comparison import Pair, SideBySide, aligned, word_diff
 from agentbook.views.run_facts import facts_of
 from agentbook.views.untrusted_text import sentence, visible
+from agentbook.views.values import MOST_EXPANSION
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -557,7 +558,7 @@ def _json(value: object) -> str:
     return json.dumps(_without_binary(value), ensure_ascii=False, sort_keys=True, default=repr)
 
 
-@codec.untrusted()
+@codec.untrusted(MOST_EXPANSION)
 def _without_binary(value: Any) -> object:
     """Replace the encoded tables and arrays in plain data with their rows, and each image or file with a digest."""
     match value:
