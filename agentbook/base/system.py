@@ -37,6 +37,9 @@ KILLED = -9
 FORKS = sys.platform == "linux"
 """Whether a forked child can run arbitrary code. On macOS, system libraries may crash after a fork."""
 
+HAS_DEVICE_NAMES = sys.platform == "win32"
+"""Whether a name such as ``nul``, ``a:b`` or ``a.`` opens a device, a stream or a file of another name."""
+
 HAS_MODES = sys.platform != "win32"
 """Whether a file's owner and mode say who can open it. On Windows, every file appears to belong to `user_id`."""
 

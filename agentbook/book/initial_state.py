@@ -11,11 +11,11 @@ from agentbook.agents.authoring.agents import RemoteAgent, initial_values_of
 from agentbook.agents.authoring.tools import Tool
 from agentbook.base.errors import ConfigError
 from agentbook.base.state import folders
-from agentbook.base.state.values import Packed, Pickler, digest_of, pack
+from agentbook.base.state.values import Packed, Pickler, Values, digest_of, pack
 from agentbook.durable.journal import state_store, trust
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.redaction import Redactor
-from agentbook.durable.journal.state_fold import Values, changes_between
+from agentbook.durable.journal.state_fold import changes_between
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
 
@@ -26,7 +26,7 @@ class InitialState:
     """Serialized values for new runs. Later changes of the user's objects do not affect it. Create it with `of`."""
 
     def __init__(self, packed: Mapping[str, Packed]) -> None:
-        folders.check_count(len(packed))
+        folders.check_names(packed)
         self._packed = packed
         self._is_checked = False
         self._storing = asyncio.Lock()

@@ -11,10 +11,9 @@ from typing import Literal, NamedTuple
 from pydantic import JsonValue
 
 from agentbook.base import codec
-from agentbook.base.state.values import StoredValue
+from agentbook.base.state.values import Changes, StoredValue
 from agentbook.base.usage import amounts
 from agentbook.durable.journal.records import (
-    Changes,
     ErrorInfo,
     InputPlaced,
     Record,

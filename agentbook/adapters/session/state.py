@@ -18,12 +18,13 @@ from agentbook.adapters.session.steps import SessionSteps
 from agentbook.adapters.turns import WithoutState
 from agentbook.agents.authoring.tools import Tool
 from agentbook.base.errors import ConfigError
+from agentbook.base.state.values import Values
 from agentbook.book.initial_state import InitialState
 from agentbook.durable.calls.scopes import Scope
 from agentbook.durable.journal import state_store
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.records import StepValue
-from agentbook.durable.journal.state_fold import NO_STATE, Values, applied, changes_between, identity_of
+from agentbook.durable.journal.state_fold import NO_STATE, applied, changes_between, identity_of
 
 _NOT_ITS_RUN = (
     "only an agent with a run of its own has them, and not one in a workflow, a book.run block, a hook or a tool. "

@@ -200,6 +200,7 @@ class Interpreter:
                     reply.notes.append(_text(f"{name} keeps its earlier value. The new one is lost: {_reason(error)}"))
                 elif not displays.is_scaffolding(variables[name]):
                     reply.notes.append(_text(f"{name} is not kept for later calls: {_reason(error)}"))
+        folders.check_names(packed)
         reply.deleted = deleted
         return {name: value for name, value in packed.items() if value.stored != before.get(name)}
 

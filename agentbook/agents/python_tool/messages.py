@@ -15,7 +15,7 @@ from typing import IO, Annotated, Literal
 from pydantic import BaseModel, Field, JsonValue, TypeAdapter
 
 from agentbook.base.state.folders import MOST_BYTES
-from agentbook.base.state.values import StoredValue
+from agentbook.base.state.values import Values
 
 _HEADER = struct.Struct("!4sQI")
 _LENGTH = struct.Struct("!Q")
@@ -32,7 +32,7 @@ class Request(BaseModel):
 
     type: Literal["request"] = "request"
     code: str
-    values: dict[str, StoredValue]
+    values: Values
     digests: list[str]
     sent: list[str]
 
@@ -73,7 +73,7 @@ class Reply(BaseModel):
     error: tuple[str, str] | None = None
     shown: list[JsonValue] = []
     captions: list[tuple[str, str]] = []
-    packed: dict[str, StoredValue] = {}
+    packed: Values = {}
     deleted: list[str] = []
     notes: list[str] = []
     is_reusable: bool = False

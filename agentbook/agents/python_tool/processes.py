@@ -25,7 +25,6 @@ from agentbook.agents.python_tool.messages import ClassWanted, Definition, Phase
 from agentbook.base import system
 from agentbook.base.codec.class_names import known_class
 from agentbook.base.errors import JournalError, JournalUnavailable
-from agentbook.base.state.folders import FILE
 from agentbook.base.state.values import Objects, Packed, StoredValue, digest_of, parts_of
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.jetstream.client.connection import Connection
@@ -136,7 +135,7 @@ class Process:
         new = {digest_of(data): data for data in sent}
         self._digests.update(new)
         objects = {**known, **new}
-        return reply, {name: _checked(name, stored, objects) for name, stored in reply.packed.items()}
+        return reply, {name: _checked(stored, objects) for name, stored in reply.packed.items()}
 
     def printed_size(self) -> int:
         return os.fstat(self._printed.fileno()).st_size
@@ -208,10 +207,8 @@ def _definitions_of(name: str) -> list[bytes]:
         return []
 
 
-def _checked(name: str, stored: StoredValue, objects: Objects) -> Packed:
+def _checked(stored: StoredValue, objects: Objects) -> Packed:
     """Return a value with its objects. A record must never name a value that cannot be fetched."""
-    if (stored.form == "file") != name.startswith(FILE):
-        raise ValueError("a file and a variable were confused")
     try:
         digests = [stored.sha256, *parts_of(stored, objects[stored.sha256])]
         return Packed(stored, {digest: objects[digest] for digest in digests})

@@ -17,12 +17,11 @@ from agentbook.base import codec
 from agentbook.base.codec import schemas
 from agentbook.base.errors import ConfigError, UsageError
 from agentbook.base.ids import call_key, outside_key, root_of, run_of
-from agentbook.base.state.values import StoredValue
+from agentbook.base.state.values import Changes, StoredValue
 from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal.approval_requests import changed_arguments, key_of_approval, subject_of_approval
 from agentbook.durable.journal.records import (
     Answer,
-    Changes,
     ErrorInfo,
     InputPlaced,
     ModelResponse,

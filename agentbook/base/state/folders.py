@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping
-from pathlib import Path, PureWindowsPath
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping
+from pathlib import Path
 
+from agentbook.base import system
 from agentbook.base.errors import UsageError, ValueNotJournalable
 
 FILE = "./"
-"""The start of each name that stands for a file."""
+"""The start of each name that stands for a file. Every other name is a variable."""
 
 MOST_NAMES = 2_000
 """The limit of a state's variables and files together. One record must be able to list them all."""
@@ -17,7 +19,12 @@ MOST_NAMES = 2_000
 MOST_BYTES = 256 * 2**20
 """The limit of one variable or file."""
 
+INVISIBLE = r"\x00-\x1f\x7f-\xa0\xad\u061c\u200b-\u200f\u2028-\u202e\u2060-\u206f\ud800-\udfff\ufeff"
+"""The characters that no name may have. `str.isprintable` would let one Python refuse what another has written."""
+
 _LONGEST_NAME = 200
+_VISIBLE = re.compile(f"[^{INVISIBLE}]+")
+_DEVICE = re.compile(r"(con|conin\$|conout\$|prn|aux|nul|(com|lpt)[0-9¹²³]) *(\..*)?|.*:.*|.*[. ]", re.IGNORECASE)
 _IGNORED = frozenset(
     {".git", ".venv", "node_modules", "__pycache__", ".pytest_cache", ".ipynb_checkpoints", ".agentbook"}
 )
@@ -50,7 +57,7 @@ def files(folder: str | os.PathLike[str]) -> dict[str, bytes]:
     found: dict[str, bytes] = {}
     for path in _walk(root):
         name = FILE + path.relative_to(root).as_posix()
-        check_count(len(found) + 1)
+        _check_count(len(found) + 1)
         check_size(name, path.stat().st_size)
         found[name] = path.read_bytes()
     return found
@@ -66,36 +73,62 @@ def _walk(folder: Path) -> Iterator[Path]:
             yield path
 
 
-def write_files(
-    contents: Mapping[str, bytes], folder: Path, write: Callable[[Path, bytes], object] = Path.write_bytes
-) -> None:
-    """Write files to an empty folder. Raises `ValueNotJournalable` for a name that could lead out of it."""
+def _create(path: Path, data: bytes) -> None:
+    with path.open("xb") as file:
+        file.write(data)
+
+
+def write_files(contents: Mapping[str, bytes], folder: Path, write: Callable[[Path, bytes], None] = _create) -> None:
+    """Write files to an empty folder. Raises `UsageError` if this system would take a name for something else."""
+    check_names(contents)
     for name in contents:
-        check_name(name)
+        if not name.startswith(FILE):
+            raise UsageError(f"{name!r} is a variable, so it cannot be written as a file.")
+        if system.HAS_DEVICE_NAMES and any(map(_DEVICE.fullmatch, _segments(name))):
+            raise UsageError(f"{name!r} is not the name of a file on Windows. Rename it, or use another system.")
     for name, data in contents.items():
         path = folder / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        write(path, data)
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            write(path, data)
+        except (FileExistsError, NotADirectoryError):
+            raise UsageError(f"{name!r} and another file have one name on this system. Rename one of them.") from None
+
+
+def check_names(names: Collection[str]) -> None:
+    """Raise `ValueNotJournalable` unless one state can have all these names."""
+    _check_count(len(names))
+    for name in names:
+        check_name(name)
+        parent = name.rpartition("/")[0]
+        while parent.startswith(FILE):
+            if parent in names:
+                raise ValueNotJournalable(f"state[{name!r}]", f"{parent!r} is a file, so it cannot also be a folder")
+            parent = parent.rpartition("/")[0]
 
 
 def check_name(name: object) -> None:
-    """Raise `ValueNotJournalable` unless this is the name of a variable, or a file's path on every system."""
-    if not isinstance(name, str) or not name.isprintable() or not 0 < len(name.encode()) <= _LONGEST_NAME:
+    """Raise `ValueNotJournalable` unless this is the name of a variable, or a path that stays inside a folder."""
+    if not isinstance(name, str) or not _VISIBLE.fullmatch(name) or len(name.encode()) > _LONGEST_NAME:
         reason = f"a name must be a printable string of 1 to {_LONGEST_NAME} bytes"
         raise ValueNotJournalable(f"state[{name!r:.80}]", reason)
-    if name.startswith(FILE) and not all(map(_is_plain_segment, name.removeprefix(FILE).split("/"))):
+    if name.startswith(FILE) and not all(map(_is_plain_segment, _segments(name))):
         reason = "a file needs a plain path inside the run's folder, such as './src/app.py'"
         raise ValueNotJournalable(f"state[{name!r}]", reason)
+
+
+def _segments(name: str) -> list[str]:
+    return name.removeprefix(FILE).split("/")
 
 
 def _is_plain_segment(segment: str) -> bool:
     on_windows = segment.lower().partition(":")[0].rstrip(". ")
     if on_windows in _IGNORED or on_windows == "git~1" or not segment.strip(". "):
         return False  # a tool that runs git would execute what a ``.git`` folder says
-    return "\\" not in segment and not PureWindowsPath(segment).drive
+    return "\\" not in segment and not re.match("[A-Za-z]:", segment)
 
 
-def check_count(count: int) -> None:
+def _check_count(count: int) -> None:
     if count > MOST_NAMES:
         reason = f"it would have more than {MOST_NAMES:,} variables and files; keep only those that the run needs"
         raise ValueNotJournalable("The state", reason)

@@ -15,9 +15,9 @@ import re
 import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import accumulate, islice, pairwise
-from typing import Any, Literal, NamedTuple, cast
+from typing import Annotated, Any, Literal, NamedTuple, cast
 
-from pydantic import BaseModel, ConfigDict, Field, JsonValue
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue
 from pydantic_core import from_json, to_json
 
 from agentbook.base import codec
@@ -43,7 +43,7 @@ _PART_BYTES = 64 * 1024
 
 _SHORT_TEXT = 60
 _COLUMNS_TEXT = 2000
-_INVISIBLE = re.compile(r"[\\\x00-\x1f\x7f-\xa0\xad\u061c\u200b-\u200f\u2028-\u202e\u2060-\u206f\ud800-\udfff\ufeff]")
+_INVISIBLE = re.compile(rf"[\\{folders.INVISIBLE}]")
 
 
 class StoredValue(BaseModel):
@@ -67,6 +67,28 @@ class StoredValue(BaseModel):
     shape: list[int] = []
     text: str = ""
     columns: str = ""
+
+
+def _validated(values: Mapping[str, StoredValue | None]) -> Mapping[str, StoredValue | None]:
+    for name, value in values.items():
+        try:
+            folders.check_name(name)
+        except ValueNotJournalable as error:
+            raise ValueError(f"invalid name {name!r:.80}: {error.reason}") from None
+        if value is not None and (value.form == "file") != name.startswith(folders.FILE):
+            raise ValueError(f"{name!r} has the form {value.form!r}, but files and only files start with './'")
+    return values
+
+
+Values = Annotated[dict[str, StoredValue], AfterValidator(_validated)]
+"""A state: its variables and files, by name. Treat it as immutable.
+
+Every stored list of names is read as this type or as `Changes`. So later code may rely on two things: a file's name
+stays inside a folder, and a value's name and form agree on whether it is a file.
+"""
+
+Changes = Annotated[dict[str, StoredValue | None], AfterValidator(_validated)]
+"""What a call has changed in its run's state: each name's new value, or None if the call has deleted it."""
 
 
 class Packed(NamedTuple):
@@ -211,7 +233,7 @@ def unpack(name: str, stored: StoredValue, objects: Objects) -> Any:
     try:
         with out_of_band(buffers):
             return codec.decode(body)
-    except (TypeError, RecursionError) as error:  # such as a tag that is no string
+    except RecursionError as error:
         raise _malformed(stored) from error
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, cast
 
 from pydantic import JsonValue
@@ -14,10 +15,9 @@ from agentbook.agents.worker.forks import NO_VALUE, ForkChange, fork_id, fork_of
 from agentbook.agents.worker.originals import Original
 from agentbook.agents.worker.who_executes_a_run import Started
 from agentbook.base import codec
-from agentbook.base.errors import UsageError
+from agentbook.base.errors import JournalError, UsageError
 from agentbook.base.ids import check_run_id, new_run_id, root_of
-from agentbook.base.state import folders
-from agentbook.base.state.values import StoredValue
+from agentbook.base.state.values import unpack
 from agentbook.book.commands.operations import Result
 from agentbook.book.initial_state import InitialState
 from agentbook.book.reading.export import LoadedRun, loaded, read_tree
@@ -119,6 +119,8 @@ class _NewFork:
             fork = fork.model_copy(update=where)
         fork = fork.model_copy(update={"instructions": self._instructions(point)})
         frozen = originals.original_of(list(histories.values()), point, value)
+        if self._is_file and not change.trusted:
+            _check_needs_no_trust(original, frozen)
         redacted = redactions_of(self._core.redactor, "the fork's change", changes)
         return fork, frozen, redacted
 
@@ -225,12 +227,7 @@ class _NewFork:
         connection = self._core.connection
         initial_state = self._was.initial_state
         values = frozen.stored_values()
-        read = None
-        if self._is_file:
-            read = self._read_from_file
-            initial = state_store.values_of(await read(initial_state)) if initial_state else {}
-            for changes in (initial, *(call.changed or {} for call in frozen.calls)):
-                self._check_from_file(changes)
+        read = self._read_from_file if self._is_file else None
         await state_store.keep_initial(connection, run, initial_state, read)
         await state_store.keep(connection, run, values, read)
         if self._change.trusted:
@@ -238,21 +235,48 @@ class _NewFork:
             for call in frozen.calls:
                 await trust.mark_values(connection, call.changed or {})
 
-    def _check_from_file(self, values: Mapping[str, StoredValue | None]) -> None:
-        """Refuse a file's invalid names, and its code that the Python tool would load without showing it."""
-        for name, value in values.items():
-            folders.check_name(name)
-            if value is None or self._change.trusted:
-                continue
-            if trust.is_code(name, value):  # also without the Python tool, which a fork of this fork may add
-                raise UsageError(
-                    f"The state of run {self._was.run} has pickles or modules, such as {name!r}, and a fork would run "
-                    "their code without showing it. If you trust the file's author, pass trusted=True (in a shell, "
-                    "--trusted)."
-                )
-
     async def _read_from_file(self, digest: str) -> bytes:
         return self._original.state_object(digest)
+
+
+def _check_needs_no_trust(file: LoadedRun, frozen: Original) -> None:
+    """Raise `UsageError` unless a fork can load a file's values without running code that the file has chosen.
+
+    A fork decodes its values as any run does, and the Python tool imports the classes that they name. So each value is
+    first decoded as untrusted data here, and must come back whole.
+    """
+    for what, decode in _values_to_copy(file, frozen):
+        try:
+            with codec.untrusted() as reading:
+                decode()
+        except JournalError as error:
+            raise _needs_trust(file, f"{what} cannot be checked. {error}") from error
+        if reading.withheld:
+            raise _needs_trust(file, f"restoring {what} would run code of the class {reading.withheld[0]!r}.")
+
+
+def _values_to_copy(file: LoadedRun, frozen: Original) -> Iterator[tuple[str, Callable[[], object]]]:
+    """Yield a description and a decoder for each value. Raise `UsageError` for a pickle or a module."""
+    listing = file.snapshot.initial_state
+    initial = state_store.values_of(file.state_object(listing)) if listing else {}
+    for changes in (initial, *(call.changed or {} for call in frozen.calls)):
+        for name, value in changes.items():
+            if value is None:
+                continue
+            if trust.is_code(name, value):  # also without the Python tool, which a fork of this fork may add
+                raise _needs_trust(file, f"its state has pickles or modules, such as {name!r}, which can run any code.")
+            yield f"the variable {name!r}", partial(unpack, name, value, file.state_objects([value]))
+    yield "its input", partial(codec.decode, file.snapshot.input)
+    for index, call in enumerate(frozen.calls):
+        if index != frozen.point:  # its outcome is cleared, or is the user's
+            yield f"the outcome of {call.source!r}", partial(codec.decode, [call.value, call.raised])
+
+
+def _needs_trust(file: LoadedRun, reason: str) -> UsageError:
+    return UsageError(
+        f"Cannot fork the file of run {file.id}: {reason} If you trust the file's author, pass trusted=True (in a "
+        "shell, --trusted)."
+    )
 
 
 def _with_redactions(first: RunSnapshot, redacted: Redactions) -> RunSnapshot:

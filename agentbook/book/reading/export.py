@@ -17,10 +17,10 @@ from pydantic_core import from_json, to_json
 
 from agentbook import views
 from agentbook.base import codec
-from agentbook.base.errors import JournalError, MissingExtra, RunNotFound
+from agentbook.base.errors import ConfigError, JournalError, MissingExtra, RunNotFound
 from agentbook.base.file_writing import FileKind
-from agentbook.base.ids import FORMAT_VERSION, other_format
-from agentbook.base.state.values import Objects, StoredValue, parts_of
+from agentbook.base.ids import FORMAT_VERSION, check_any_run_id, other_format
+from agentbook.base.state.values import Objects, StoredValue, Values, parts_of
 from agentbook.base.usage import read_usage
 from agentbook.book.reading.live_display import LiveDisplay
 from agentbook.book.reading.outcome import RunInfo, info_of
@@ -30,7 +30,7 @@ from agentbook.durable.journal.check import CheckReport, check, combined
 from agentbook.durable.journal.payloads import fetch_values, filled_from, references
 from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.journal.records import RECORD_KINDS, Commit, Record, decode
-from agentbook.durable.journal.state_fold import Values, state_fold, stored_values_in
+from agentbook.durable.journal.state_fold import state_fold, stored_values_in
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
 from agentbook.durable.runs.snapshots import RunSnapshot
@@ -342,7 +342,8 @@ class LoadedRun(Readable):
         Args:
             plain: As for `Run.wait`.
             trusted: Let the classes that the file names run their validators and special methods. By default, an object
-                that needs them is returned as plain data. Use this only for your own files.
+                that needs them is returned as plain data. It also lifts the limit on a value's expansion. Use this only
+                for your own files.
         """
         if self.status != "completed":
             raise JournalError(f"Run {self.id} has no output: it was {self.status} when it was exported.")
@@ -421,33 +422,48 @@ def load(path: str | Path) -> LoadedRun:
     """
     runs: list[Whole] = []
     for number, line in _lines(Path(path)):
-        if "agentbook" in line:
-            if line["agentbook"] != FORMAT_VERSION:
-                raise other_format(str(path), repr(line["agentbook"]))
-            runs.append(Whole(RunSnapshot.model_validate(line["snapshot"]), [], {}))
-        elif not runs:
+        if "agentbook" not in line and not runs:
             break
-        elif "blob" in line:
-            data = base64.b64decode(str(line["data"]))
-            if hashlib.sha256(data).hexdigest() != line["blob"]:
-                raise JournalError(f"{path}, line {number}: the large value {line['blob']} is damaged")
-            runs[-1].blobs[str(line["blob"])] = data
-        elif "record" in line:
-            runs[-1].records.append(decode(to_json(line["record"]), cast("int", line["seq"])))
-        else:
-            raise JournalError(f"{path}, line {number}: neither a record nor a large value")
+        if line.get("agentbook", FORMAT_VERSION) != FORMAT_VERSION:
+            raise other_format(str(path), repr(line["agentbook"]))
+        try:
+            _add_line(runs, line)
+        except (ConfigError, ValueError) as error:
+            raise JournalError(f"{path}, line {number}: {error}") from None
     if not runs:
         raise JournalError(f"{path} is not an exported run: its first line is not a header.")
     missing: set[str] = set()
     for run in runs:
         for record in run.records:
-            missing |= set(references(record)) - set(run.blobs)
+            try:
+                missing |= references(record).keys() - run.blobs.keys()
+                if not missing:
+                    filled_from(run.blobs, record)
+            except (KeyError, TypeError, ValueError):
+                raise JournalError(f"{path}: a large value of record {record.seq} is malformed.") from None
     if missing:
         raise JournalError(f"{path} is truncated: it lacks {len(missing)} large values.")
     root = loaded(runs)
     # Otherwise a file could name an object that it lacks, and a fork would get that from another run of the book.
     root.state_objects(_stored_values(runs, root.state_object))
     return root
+
+
+def _add_line(runs: list[Whole], line: Json) -> None:
+    match line:
+        case {"agentbook": _, "snapshot": fields}:
+            snapshot = RunSnapshot.model_validate(fields)
+            check_any_run_id(snapshot.run)
+            runs.append(Whole(snapshot, [], {}))
+        case {"blob": str(digest), "data": str(text)} if runs:
+            data = base64.b64decode(text)
+            if hashlib.sha256(data).hexdigest() != digest:
+                raise ValueError(f"the large value {digest} is damaged")
+            runs[-1].blobs[digest] = data
+        case {"seq": int(seq), "record": fields} if runs:
+            runs[-1].records.append(decode(to_json(fields), seq))
+        case _:
+            raise ValueError("neither a record nor a large value")
 
 
 def loaded(tree: Sequence[Whole]) -> LoadedRun:

@@ -13,8 +13,7 @@ from agentbook.base import codec, system
 from agentbook.base.errors import UsageError
 from agentbook.base.file_writing import FileKind, user_file
 from agentbook.base.state import folders
-from agentbook.base.state.values import Objects, StoredValue, unpack, unpickle
-from agentbook.durable.journal.state_fold import Values
+from agentbook.base.state.values import Objects, StoredValue, Values, unpack, unpickle
 
 _MOST_NAMED = 20
 
@@ -57,7 +56,7 @@ class RecordedState(Mapping[str, Any]):
         names = sorted(self, key=lambda other: other.startswith(folders.FILE))
         raise KeyError(f"The state has no {name!r}. It has {views.state.listed(names, _MOST_NAMED) or 'no names'}.")
 
-    def _decoding(self) -> AbstractContextManager[None]:
+    def _decoding(self) -> AbstractContextManager[object]:
         return nullcontext() if self._is_trusted else codec.untrusted()
 
     def __contains__(self, name: object) -> bool:

@@ -12,9 +12,9 @@ from pydantic_core import to_json
 
 from agentbook.base import codec
 from agentbook.base.errors import ValueNotJournalable
+from agentbook.base.state.values import Changes
 from agentbook.durable.calls.call_previews import PreviewPort
 from agentbook.durable.calls.scopes import Scope
-from agentbook.durable.journal.records import Changes
 from agentbook.durable.journal.redaction import Redactor
 
 log = logging.getLogger(__name__)

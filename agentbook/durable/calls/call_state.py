@@ -12,13 +12,12 @@ from typing import Any
 from agentbook.base.errors import OutcomeUnknown, UsageError, ValueNotJournalable
 from agentbook.base.notices import RETURNED_BUT, UNCHANGED
 from agentbook.base.state import folders
-from agentbook.base.state.values import Objects, Packed, pack, unpack
+from agentbook.base.state.values import Changes, Objects, Packed, Values, pack, unpack
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.scopes import Scope
 from agentbook.durable.journal import state_store, trust
 from agentbook.durable.journal.fenced_writer import Writer
-from agentbook.durable.journal.records import Changes
-from agentbook.durable.journal.state_fold import Values, changes_between
+from agentbook.durable.journal.state_fold import changes_between
 
 
 class CallState(MutableMapping[str, Any]):
@@ -165,7 +164,7 @@ class StateScope(Scope):
         packed = {name: pack(name, value, known=self.objects) for name, value in in_use.items()} | self.packed
         after = {name: stored for name, stored in self.values.items() if name in self.state}
         after |= {name: value.stored for name, value in packed.items()}
-        folders.check_count(len(after))
+        folders.check_names(after)
         changes = changes_between(self.values, after)
         objects: dict[str, bytes] = {}
         for name in changes.keys() & packed.keys():

@@ -18,10 +18,11 @@ from typing import Literal, NamedTuple
 from pydantic import JsonValue
 
 from agentbook.base.errors import AnswerStopped, JournalError, ToolError
+from agentbook.base.state.values import Changes
 from agentbook.durable.calls import mismatches
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.journal.approval_requests import SUPPLIED, supplied_value
-from agentbook.durable.journal.records import Answer, Changes, Replay, Role
+from agentbook.durable.journal.records import Answer, Replay, Role
 from agentbook.durable.journal.repeated_calls import EarlierCall, RepeatCheck
 
 CallKind = Literal["model", "tool", "step", "agent", "question", "sleep"]

@@ -18,7 +18,7 @@ from agentbook.base.codec.scalars import escape_surrogates
 from agentbook.base.errors import FormatVersion, JournalError, StepMismatch, ValueNotJournalable
 from agentbook.base.halt_messages import WithoutMessages
 from agentbook.base.ids import FORMAT_VERSION, other_format
-from agentbook.base.state.values import StoredValue
+from agentbook.base.state.values import Changes, Values
 from agentbook.base.usage import Spent
 
 Replay = Literal["safe", "unsafe"]
@@ -33,9 +33,6 @@ TERMINAL: frozenset[str] = frozenset({"completed", "failed", "cancelled", "abort
 
 Redactions = dict[str, list[str]]
 """The names of the secrets that were replaced in values, by a description such as ``the result of login``."""
-
-Changes = dict[str, StoredValue | None]
-"""What a call has changed in its run's state: each name's new value, or None if the call has deleted it."""
 
 _MOST_REDACTIONS = 10
 
@@ -273,7 +270,7 @@ class Claim(Envelope, frozen=True):
     head: int | None
     forced: bool = False
     book: str = ""
-    initial: dict[str, StoredValue] | None = None
+    initial: Values | None = None
     changed: str = ""
     process: str = ""
     in_place: bool = False

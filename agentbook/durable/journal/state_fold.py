@@ -10,11 +10,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from agentbook.base import codec
-from agentbook.base.state.values import StoredValue
-from agentbook.durable.journal.records import Changes, Claim, Commit, Record, StepValue, ToolResult
-
-Values = dict[str, StoredValue]
-"""A state: its variables and files, by name. Treat it as immutable."""
+from agentbook.base.state.values import Changes, StoredValue, Values
+from agentbook.durable.journal.records import Claim, Commit, Record, StepValue, ToolResult
 
 
 class StateFold(NamedTuple):

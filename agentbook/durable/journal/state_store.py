@@ -15,9 +15,8 @@ from agentbook.base.concurrency import for_each
 from agentbook.base.errors import JournalError, JournalTruncated, JournalUnavailable, ValueNotJournalable
 from agentbook.base.ids import root_of
 from agentbook.base.state import folders
-from agentbook.base.state.values import Objects, Packed, StoredValue, digest_of, parts_of
+from agentbook.base.state.values import Objects, Packed, StoredValue, Values, digest_of, parts_of
 from agentbook.durable.journal.redaction import Redactor
-from agentbook.durable.journal.state_fold import Values
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.refusals import StreamFull, Undecided
 from agentbook.jetstream.client.shared_objects import AT_ONCE, SharedObjects
@@ -26,7 +25,7 @@ Read = Callable[[str], Awaitable[bytes]]
 """Returns the object with a digest."""
 
 _CACHED_BYTES = 2 * folders.MOST_BYTES
-_LISTING = TypeAdapter(Values, config={"defer_build": codec.DEFER_BUILD})
+_LISTING: TypeAdapter[Values] = TypeAdapter(Values, config={"defer_build": codec.DEFER_BUILD})
 
 
 class _Cache:
@@ -142,7 +141,8 @@ def values_of(listing: bytes) -> Values:
     try:
         return _LISTING.validate_json(listing)
     except ValidationError as error:
-        raise JournalError(f"The list of a run's initial values is malformed: {error}") from None
+        fault = error.errors()[0]["msg"]
+        raise JournalError(f"The list of a run's initial values is malformed: {fault}") from None
 
 
 async def store_listing(connection: Connection, run: str, values: Values) -> str | None:
@@ -171,7 +171,6 @@ async def keep_initial(connection: Connection, run: str, initial_state: str | No
 
 def check_storable(name: str, packed: Packed, redactor: Redactor, known: Collection[str] = ()) -> None:
     """Raise `ValueNotJournalable` if a value is too large or holds a secret. `known` objects have passed before."""
-    folders.check_name(name)
     folders.check_size(name, packed.stored.size)
     # Redaction would corrupt data that tools continue to work with.
     new = [data for digest, data in packed.objects.items() if digest not in known]

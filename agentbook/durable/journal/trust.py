@@ -31,11 +31,12 @@ FOREIGN_PERMISSION = (
 )
 """The reason of an approval that a permission would have replaced in the original book."""
 
-_MODULE_SUFFIXES = (".py", ".pyw", ".pyc", ".so", ".pyd")
+_MODULE_SUFFIXES = (".py", ".pyw", ".pyc", ".so", ".pyd", "/entry_points.txt", "/matplotlibrc")
+"""In the working directory, such a file takes the place of a library, or tells a library what to import."""
 
 
 def is_code(name: str, value: StoredValue) -> bool:
-    """Return whether the Python tool may run a value unseen. A module among the files takes the place of a library."""
+    """Return whether the Python tool may run a value without showing it."""
     is_module = name.startswith(folders.FILE) and name.lower().endswith(_MODULE_SUFFIXES)
     return value.form == "pickle" or is_module
 

@@ -211,6 +211,7 @@ def test_files_are_changed_in_a_copy(book, tmp_path):
         ("key", "Bearer hunter2hunter2", "contains the secret PASSWORD"),
         ("./text.txt", "text", "must be bytes"),
         ("./../outside", b"", "plain path"),
+        ("./a\0b", b"", "printable"),
         ("./.git/hooks/pre-commit", b"", "plain path"),
     ],
 )

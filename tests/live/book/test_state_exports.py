@@ -102,7 +102,12 @@ def test_a_pickle_in_a_file_is_loaded_only_if_it_is_trusted(book, file, tmp_path
     stored, objects = pack_as_pickle("model", Payload(marker), pickle.Pickler)
     original = file.read_text()
 
-    for name, form in [("model", "data"), ("model", "file"), ("./model", "pickle"), ("model", "pickle")]:
+    for name, form in [("model", "file"), ("./model", "pickle"), ("./model", "data")]:
+        file.write_text(original)
+        plant(file, place, name, stored.model_dump() | {"form": form}, objects)
+        with pytest.raises(JournalError, match="files and only files"):
+            agentbook.load(file)
+    for name, form in [("model", "data"), ("./model", "file"), ("model", "pickle")]:
         file.write_text(original)
         plant(file, place, name, stored.model_dump() | {"form": form}, objects)
         read_in_every_way(file, tmp_path / form)
@@ -122,9 +127,10 @@ def test_a_pickle_in_a_file_is_loaded_only_if_it_is_trusted(book, file, tmp_path
     assert marker.exists()
 
 
-def test_a_module_in_a_file_needs_trust_because_a_later_fork_may_add_the_python_tool(book, file):
-    stored, objects = pack("./pandas.py", b"print('planted')")
-    plant(file, "listing", "./pandas.py", stored.model_dump(), objects)
+@pytest.mark.parametrize("name", ["./pandas.py", "./a.dist-info/entry_points.txt"])
+def test_a_module_in_a_file_needs_trust_because_a_later_fork_may_add_the_python_tool(book, file, name):
+    stored, objects = pack(name, b"print('planted')")
+    plant(file, "listing", name, stored.model_dump(), objects)
 
     with pytest.raises(UsageError, match="trusted=True"):
         book.fork(file, code=AGENT)
@@ -139,8 +145,8 @@ def test_a_name_in_a_file_cannot_leave_its_folder(book, file, tmp_path):
     for name in names:
         file.write_text(original)
         plant(file, "changed", f"./{name}", stored.model_dump(), objects)
-        with pytest.raises(AgentbookError, match="plain path"):
-            agentbook.load(file).state.save(tmp_path / "out")
+        with pytest.raises(JournalError, match="plain path"):
+            agentbook.load(file)
         with pytest.raises(AgentbookError, match="plain path"):
             book.fork(file, code=AGENT)
 

@@ -61,7 +61,7 @@ async def test_undecodable_record_is_not_stored(step):
         {"args": "digest", "branch": [1]},
         {"printed": "half a pair: \ud83d"},
         {"role": Role(kind="tool")},
-        {"changed": {"a.txt": StoredValue(sha256="0" * 64, form="file", size=1, kind="file")}},
+        {"changed": {"./a.txt": StoredValue(sha256="0" * 64, form="file", size=1, kind="file")}},
     ],
 )
 async def test_draft_is_stored_like_the_equivalent_record(step, more):
