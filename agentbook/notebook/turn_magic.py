@@ -53,9 +53,13 @@ class TurnCell:
         return self.agent.code.agent.name
 
     def own_run(self) -> RunCard:
-        """Show the newest try of a cell without ``--run``, or start one."""
+        """Show the newest try of a cell without ``--run``, or start one.
+
+        Raises:
+            OperationRejected: Another kernel has just started this cell with another message (``run_conflict``).
+        """
         request = CellRequest(self._book, "turn", self.text)
-        card = self._own_card(self._earlier_runs(request))
+        card = self._own_card(request)
         if not is_unattended():  # a program's cells never get an id
             self._note_cell(snapshot_of(card.run), request)
         return card
@@ -65,7 +69,12 @@ class TurnCell:
         if self.origin.cell is None or run.origin is None or run.origin.cell != self.origin.cell:
             request.record(run.run, OPENING)
 
-    def _own_card(self, runs: list[RunSnapshot]) -> RunCard:
+    def _own_card(self, request: CellRequest) -> RunCard:
+        # Use one listing, so that a run that another kernel starts is either found, or has the id that is chosen here.
+        core = self._book.core
+        ids = core.service.call(storage.ids, core.connection)
+        runs = self._earlier_runs(request, ids)
+        run_id = self._unused_id(ids)
         free = [run for run in runs if not conversations.is_taken(run.run)]
         # A loop finds the tries of each item by its message, even if the items have moved.
         with_message = [run for run in free if self._has_message(run)]
@@ -73,13 +82,21 @@ class TurnCell:
             return self._current(self._newest(max(with_message, key=self._is_newest).run))
         displaced = [run for run in runs if self._has_message(run) and not self._is_newest(run)]
         if displaced:  # a new item before this one has counted as its edit
-            run = self.agent.next_try(displaced[-1], ["replaced"], self._opening, run_id=self._unused_id())
+            run = self.agent.next_try(displaced[-1], ["replaced"], self._opening, run_id=run_id)
             return self._opened(run, "new")
         if free:
             return self._current(self._newest(free[0].run))
-        return self._opened(self._first_try(), "new")
+        try:
+            return self._opened(self.agent.first_try(run_id, self._opening), "new")
+        except OperationRejected as error:
+            winner = core.snapshot_of(run_id)
+            if error.reason != "run_conflict" or winner is None:
+                raise
+            if self._may_be_own(winner, set()) and not self._has_message(winner):
+                raise  # a try would replace a run that this kernel's user has not seen
+        return self._own_card(request)  # it has the same message, or belongs to a copy of the notebook
 
-    def _earlier_runs(self, request: CellRequest) -> list[RunSnapshot]:
+    def _earlier_runs(self, request: CellRequest, ids: list[str]) -> list[RunSnapshot]:
         """Return the tries that may be this cell's: the most likely ones first, and otherwise the oldest."""
 
         def doubts(run: RunSnapshot) -> tuple[bool, bool]:
@@ -87,10 +104,11 @@ class TurnCell:
             return whose(run.origin, self.origin) != "own", is_other_agent
 
         if self.origin.visitor:
-            return []  # without reading the runs of all earlier visitors
+            return []  # without loading the runs of all earlier visitors
         core = self._book.core
         lines = request.lines()
-        runs = [run for run in core.service.call(_unnamed_runs, core.connection) if self._may_be_own(run, lines)]
+        unnamed = core.service.call(_unnamed_runs, core.connection, ids)
+        runs = [run for run in unnamed if self._may_be_own(run, lines)]
         return sorted(runs, key=lambda run: (doubts(run), run.created))
 
     def _may_be_own(self, run: RunSnapshot, lines: set[str]) -> bool:
@@ -117,20 +135,12 @@ class TurnCell:
         laboratory.settle(newest)
         return core.service.call(storage.require, core.connection, newest.id).snapshot
 
-    def _first_try(self) -> Run:
-        run_id = self._unused_id()
-        try:
-            return self.agent.first_try(run_id, self._opening)
-        except OperationRejected as error:
-            if error.reason != "run_conflict" or self._unused_id() == run_id:
-                raise
-            return self._first_try()  # a copy of the notebook took the id first
-
-    def _unused_id(self) -> str:
-        core = self._book.core
-        used = set(map(first_try, core.service.call(storage.ids, core.connection)))
+    def _unused_id(self, ids: list[str]) -> str:
+        """Return the id of a new line of tries. If the cell has an id, all its texts compete for the same one."""
+        used = set(map(first_try, ids))
         cell = self.origin.visitor or self.origin.cell or self.origin.trail
-        stem = f"{self._agent_name[:40]}-{text_token(f'{cell} {self._agent_name} {self.text}')[:10]}"
+        text = "" if self.origin.cell else self.text
+        stem = f"{self._agent_name[:40]}-{text_token(f'{cell} {self._agent_name} {text}')[:10]}"
         run_id = stem
         number = 1
         while run_id in used:
@@ -286,9 +296,9 @@ class TurnCell:
         return RunCard(run, found=found, message=None if found == "purged" else OPENING)
 
 
-async def _unnamed_runs(connection: Connection) -> list[RunSnapshot]:
+async def _unnamed_runs(connection: Connection, ids: list[str]) -> list[RunSnapshot]:
     """Load the tries of all ``%%turn`` cells without ``--run``. An unreadable run is left out."""
-    names = [name for name in await storage.ids(connection) if _CELL_RUN_ID.fullmatch(first_try(name))]
+    names = [name for name in ids if _CELL_RUN_ID.fullmatch(first_try(name))]
     found = await asyncio.gather(*(storage.load(connection, name) for name in names), return_exceptions=True)
     runs = [current.snapshot for current in found if isinstance(current, storage.Versioned)]
     return [run for run in runs if run.fork is None and run.origin and run.origin.turn == "unnamed"]

@@ -105,7 +105,7 @@ def ledger(kernel):
     return Ledger(kernel.folder / "ledger")
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def setup_cell():
     """The first cell to run in a new kernel."""
     return SETUP

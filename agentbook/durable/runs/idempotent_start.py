@@ -72,7 +72,9 @@ def attachable(run: RunSnapshot, requested: RunSnapshot) -> None:
     is_named_by_cell = requested.origin is not None and requested.origin.turn == "unnamed" and requested.fork is None
     if is_named_by_cell and run.origin != requested.origin:
         raise OperationRejected(
-            f"A copy of this notebook has just taken the run id {run.run}. Run the cell again.", "run_conflict"
+            f"Another kernel has just started this cell as run {run.run}, so nothing was sent. To see that run, use "
+            f"%chat {run.run}. To continue with this kernel's text and code, run the cell again.",
+            "run_conflict",
         )
     if run.finishes:  # a program that starts the same run treats it as an ordinary one
         requested = requested.model_copy(update={"conversation": True})
