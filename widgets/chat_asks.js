@@ -172,7 +172,7 @@ export class Asks {
       const message = (ruling) => (ruling === "resume" ? { type: "resume" } : { type: "rule", ruling });
       answers.replaceChildren(...ask.choices.map(([label, ruling]) => now(label, message(ruling))));
     } else if (ask.kind === "error") {
-      answers.replaceChildren(now("Resume with the current code", { type: "resume" }), ...ask.choices.map(([label, type]) => now(label, { type })));
+      answers.replaceChildren(now("Resume with the current code", { type: "resume" }), ...ask.choices.map(([label, type]) => now(label, { type }, "ab-drop")));
       further = [now("Retry the turn", { type: "retry" })];
     } else if (ask.choices.length > 0) {
       answers.replaceChildren(...ask.choices.map(([label, value]) => now(label, { type: "answer", value })));

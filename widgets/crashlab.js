@@ -22,6 +22,7 @@ class LaboratoryBar {
   constructor(host, element) {
     this.host = host;
     this.element = element;
+    element.classList.add("ab-privileged");
     this.wasWorking = true;
     this.pressed = new Date().toISOString();
     element.append(make("div", { class: "ab-bar" }, "Loading the crash laboratory…"));

@@ -107,6 +107,7 @@ class Shell {
     reconnect(model);
     this.stopSaving = keepSaved(model);
     this.view = new View(this.forView(), el);
+    if (model.get?.("may")) this.view.root.dataset.may = model.get("may");
     for (const name of KEY_EVENTS) this.view.root.addEventListener(name, keepFromNotebook);
   }
 

@@ -12,6 +12,7 @@ declare namespace ab {
     _anywidget_id: string;
     assets: string;
     key: string;
+    may: string;
     saves: number;
     exported: string;
   }

@@ -13,6 +13,7 @@ from typing import Literal, get_args
 from agentbook.base.errors import ConfigError
 
 Durability = Literal["disk", "process"]
+VisitorRight = Literal["talk", "run"]
 
 _PREFIX = "AGENTBOOK_"
 _NAMESPACE = re.compile(r"[A-Za-z0-9_-]{1,32}")
@@ -51,6 +52,8 @@ class Settings:
         legacy_step_events: Accept lifecycle events that carry no identity.
         replay_waits: Replay code from the start after every wait, as after a crash. Use this to test that your code is
             deterministic.
+        visitor_right: What a visitor of Voilà or ``marimo run`` may do in a widget. ``talk`` is to read, chat, steer,
+            stop, answer, approve and deny. ``run`` adds all other controls, such as forks and a higher budget.
 
     Raises:
         ConfigError: A value is out of range.
@@ -84,11 +87,14 @@ class Settings:
     metrics: bool = False
     legacy_step_events: bool = False
     replay_waits: bool = False
+    visitor_right: VisitorRight = "talk"
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "dir", Path(self.dir))  # accept a string, as `open` does
         if self.durability not in get_args(Durability):
             raise ConfigError(f"durability must be 'disk' or 'process', not {self.durability!r}")
+        if self.visitor_right not in get_args(VisitorRight):
+            raise ConfigError(f"visitor_right must be 'talk' or 'run', not {self.visitor_right!r}")
         if not 1 <= self.restart_limit <= 1000:
             raise ConfigError(f"restart_limit must be from 1 to 1000, not {self.restart_limit}")
         if self.replicas is not None and not 1 <= self.replicas <= 5:

@@ -31,12 +31,13 @@ from agentbook.book.live.presenters import (
     Send,
     read_now,
 )
+from agentbook.book.live.rights import RIGHTS
 from agentbook.gateway.authorization import PUBLIC, MayRead, MayRun, TheBook, one_per_app, require
 from agentbook.gateway.bodies import JsonRoute, check_values
 from agentbook.gateway.problems import Refused, problem_of
 from agentbook.gateway.resources import handle
 from agentbook.gateway.streams import Chunks, EventStream, encode_event
-from agentbook.gateway.tokens import Grant, Right
+from agentbook.gateway.tokens import Grant
 from agentbook.views import widget_sources
 from agentbook.views.chat import display as chat_display
 from agentbook.views.dashboard import RunQuery
@@ -50,33 +51,6 @@ _LINGER_SECONDS = 5.0  # keeps the followers warm while a page reloads or change
 _BEHIND_SECONDS = 30.0
 
 _MEDIA_TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css"}  # Windows may guess others
-
-_RIGHTS: dict[str, Right] = {
-    "earlier": "read",
-    "panel": "read",
-    "compare": "read",
-    "say": "talk",
-    "withdraw": "talk",
-    "answer": "talk",
-    "approve": "talk",
-    "deny": "talk",
-    "stop": "talk",
-    "resolve": "run",
-    "rule": "run",
-    "dismiss": "run",
-    "raise": "run",
-    "resume": "run",
-    "withdraw_and_resume": "run",
-    "retry": "run",
-    "cancel": "run",
-    "approve_for_run": "run",
-    "edit_arguments": "run",
-    "pretend": "run",
-    "edit": "run",
-    "fork": "run",
-    "estimate": "run",
-    "sample": "run",
-}
 
 Follower = TypeVar("Follower", RunViews, LiveRuns)
 ViewName = Literal["card", "dashboard"]
@@ -233,7 +207,7 @@ def page_file(name: str) -> Response:
 @router.get("/page/caller")
 def page_caller(book: TheBook, caller: MayRead) -> dict[str, object]:
     """Return the caller's name and permissions, and what the form can start. Sub-agents are left out."""
-    may = sorted(filter(caller.may, set(_RIGHTS.values())))
+    may = sorted(filter(caller.may, set(RIGHTS.values())))
     agents = book.agents() if caller.may("run") and caller.run is None else {}
     sub_agents: set[str] = set()
     for agent in list(book.core.worker.known.registered.values()):
@@ -286,14 +260,14 @@ async def _page_events(book: Book, pages: Pages, watched: Watched, caller: Grant
 
 @router.post("/page/runs/{run}/messages")
 async def page_message(run: str, message: ViewMessage, book: TheBook, pages: ThePages, caller: MayRead) -> Response:
-    right = "read" if message.part else _RIGHTS.get(message.type)
+    right = "read" if message.part else RIGHTS.get(message.type)
     if right is None:
         raise Refused(
-            422, "invalid_request", f"Invalid message type: expected one of {', '.join(_RIGHTS)}.", "Reload the page."
+            422, "invalid_request", f"Invalid message type: expected one of {', '.join(RIGHTS)}.", "Reload the page."
         )
     require(caller, right)
     if message.type in ("fork", "compare", "dismiss"):  # these involve a second run
-        require(caller, _RIGHTS[message.type], "*")
+        require(caller, RIGHTS[message.type], "*")
     if message.type in ("answer", "resolve", "edit_arguments", "pretend", "fork"):  # these fields may be parsed as JSON
         for field in ("text", "value", "changes"):
             check_values(str(getattr(message, field, "")).encode())

@@ -68,6 +68,9 @@ class BatchWidget(RunTableWidget):
             if not self._service.closing:
                 self._service.loop.call_soon_threadsafe(self.send, message)
 
+    def _offers(self, run: str, kind: str) -> bool:
+        return any(row.run == run for row in self._shown.rows)
+
     async def _answer(self, message: dict[str, object]) -> None:
         match message.get("type"):
             case "open":

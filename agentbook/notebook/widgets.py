@@ -34,6 +34,7 @@ from agentbook.base import system
 from agentbook.base.errors import AgentbookError, RunNotFound, UsageError
 from agentbook.base.ids import first_try, try_number
 from agentbook.base.notices import NO_TYPESETTING
+from agentbook.base.settings import Settings, VisitorRight
 from agentbook.book import Book, Run
 from agentbook.book.listings import WaitingList
 from agentbook.book.live.book_follower import LiveRuns
@@ -46,6 +47,7 @@ from agentbook.book.live.presenters import (
     RunViews,
     read_now,
 )
+from agentbook.book.live.rights import OF_VISITOR, check_visitor
 from agentbook.book.reading.export import LoadedRun
 from agentbook.book.runtime.definitions import variables_named
 from agentbook.book.runtime.loop_thread import process_kind
@@ -135,6 +137,7 @@ class LiveWidget(anywidget.AnyWidget):
 
     run = traitlets.Unicode().tag(sync=True)
     key = traitlets.Unicode().tag(sync=True)
+    may = traitlets.Unicode().tag(sync=True)  # the user's rights, by which the view hides controls
     saves = traitlets.Int().tag(sync=True)
     exported = traitlets.Unicode().tag(sync=True)  # the static copy in marimo, whose exports hold a widget's state
     assets = traitlets.Instance(WidgetAssets, allow_none=True).tag(sync=True, **ipywidgets.widget_serialization)
@@ -155,13 +158,16 @@ class LiveWidget(anywidget.AnyWidget):
             sources = {"_esm": source, "_css": css}
         else:
             sources = {"_esm": module("loader.js"), "assets": shared_assets(source, css)}
-        super().__init__(**sources, _dom_classes=NO_TYPESETTING, run=shown_id, key=key, model_id=key)
-        self._handle = handle
-        if isinstance(handle, Book):
-            self._service = handle.core.service
-        elif not isinstance(handle, LoadedRun):
-            self._service = handle.book.core.service
+        settings = Settings()
+        if not isinstance(handle, LoadedRun):
+            book = handle if isinstance(handle, Book) else handle.book
+            self._service = book.core.service
+            settings = book.settings
         self._has_visitor = bool(visitor())
+        self._right: VisitorRight = settings.visitor_right if self._has_visitor else "run"
+        may = " ".join(OF_VISITOR[self._right])
+        super().__init__(**sources, _dom_classes=NO_TYPESETTING, run=shown_id, key=key, may=may, model_id=key)
+        self._handle = handle
         self._cell = copy_context()
         self._saved: Mapping[str, object] = {}
         self._saving = threading.Lock()
@@ -296,18 +302,37 @@ class LiveWidget(anywidget.AnyWidget):
         html = f'<div class="{classes}"><style>{style}</style>{notice}{self._saved["text/html"]}</div>'
         return {**self._saved, "text/html": html}
 
+    def set_state(self, sync_data: object) -> None:
+        """Ignore the traits that a front end sets. No view sets any, and a visitor must not bypass `receive`."""
+
     def receive(self, message: dict[str, object]) -> None:
-        """Handle a front-end message, unless its copy has already arrived on the other channel."""
+        """Handle a front-end message, unless a visitor may not send it, or its copy has arrived on the other channel.
+
+        Every message of every widget passes here.
+        """
         _script.note(has_loaded=True)
+        if self._has_visitor:
+            try:
+                self._check_visitor(message)
+            except UsageError as refusal:
+                self._on_service_loop(partial(self._send_error, message, refusal))
+                return
         if message.get("type") == "no_assets":
-            if self._service is None or self._service.closing:
-                self._inline_assets()
-            else:
-                self._service.loop.call_soon_threadsafe(self._inline_assets)
+            self._on_service_loop(self._inline_assets)
             return
         token = message.pop("copy", None)
         if token is None or self._copies.setdefault(token, message) is message:
             self._on_message(self, message, None)
+
+    def _check_visitor(self, message: Mapping[str, object]) -> None:
+        check_visitor(self._right, str(message.get("type")))
+
+    def _on_service_loop(self, write: Callable[[], None]) -> None:
+        """Write to the widget from the service loop, or from this thread if there is none."""
+        if self._service is None or self._service.closing:
+            write()
+        else:
+            self._service.loop.call_soon_threadsafe(write)
 
     def _inline_assets(self) -> None:
         """Replace the loader with the sources, for a front end that lacks their model. anywidget renders again."""
@@ -338,8 +363,10 @@ class LiveWidget(anywidget.AnyWidget):
         if done.cancelled():
             return
         error = done.exception()
-        if error is None:
-            return
+        if error is not None:
+            self._send_error(message, error)
+
+    def _send_error(self, message: dict[str, object], error: BaseException) -> None:
         reply = messages.error(str(message.get("id")), f"{type(error).__name__}: {error}")
         if "part" in message:
             reply = {**reply, "part": message["part"]}
@@ -484,6 +511,8 @@ class CardWidget(LiveWidget):
         chat = self._chat()
         frame = frame_below_cell(chat, card.typed) if card.tab == "chat" else chat.frame
         frame = replace(frame, fork=self._forks.get(card.run.id))
+        if self._right != "run":  # the author has displayed the fork, and not its original
+            frame = replace(frame, original=None)
         return for_execution(frame, card.found, self._made, tab=card.tab, is_opaque=card.is_opaque)
 
     def _present(self, card: RunCard) -> None:
@@ -760,6 +789,15 @@ class RunTableWidget(LiveWidget):
         self._book = book
         self._opened: dict[str, CardWidget] = {}
 
+    def _check_visitor(self, message: Mapping[str, object]) -> None:
+        super()._check_visitor(message)
+        if "run" in message and not self._offers(str(message["run"]), str(message.get("type"))):
+            raise UsageError(f"This view does not offer that for run {message['run']!r:.80}.")
+
+    def _offers(self, run: str, kind: str) -> bool:
+        """Return whether the view has a control that sends this type of message about a run."""
+        raise NotImplementedError
+
     async def _open(self, message: Mapping[str, object]) -> None:
         run = str(message.get("run"))
         if await storage.load(self._book.core.connection, run) is None:
@@ -793,6 +831,11 @@ class DashboardWidget(RunTableWidget):
     def _first_copy(self) -> Mapping[str, object]:
         return super()._first_copy() if self._pending is None else self._pending._repr_mimebundle_()
 
+    def _offers(self, run: str, kind: str) -> bool:
+        if self._pending is not None and kind in ("open", "say", "withdraw"):
+            return False  # it shows the requests, without their conversations
+        return self._presenter.lists(run)
+
     async def _answer(self, message: dict[str, object]) -> None:
         request = str(message.get("id"))
         if message.get("type") == "open":
@@ -803,7 +846,7 @@ class DashboardWidget(RunTableWidget):
             self.send(reply)
             return
         run = Run(self._book, str(message.get("run")))
-        if await act(run, message):
+        if await act(run, message, only=run.id if self._has_visitor else None):
             self._live.settled(run.id)
             self.send(chat_display.done(request))
         else:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from playwright.sync_api import expect
 from support.contrast import faint_texts
@@ -11,6 +13,7 @@ from support.page_layout import broken_words, out_of_reach
 from support.readme_example import ANSWER, FULL_REFUND, HALF_REFUND, HELD_SETUP, SETUP, TURN, edited, payments
 
 CHAT = [block.code for block in blocks("docs/how-to/front-ends.md", "ipython", section="Voilà")]
+APPROVED_SETUP = edited(SETUP, 'replay="unsafe"', 'replay="unsafe", approve=True')
 GREETING = "Which order shall I refund?"
 # The widgets arrive during the last pause of the manager's search for them, as they may on a busy machine.
 LATE_WIDGETS = """{
@@ -158,8 +161,26 @@ def test_a_named_run_and_its_follow_up_are_each_visitors_own_also_after_an_edit(
     assert "Thank you." not in bob.source()
 
 
-def test_a_visitor_approves_the_call_of_a_waiting_cell_and_forks_the_run(workspace, new_page):
-    serve(workspace, [edited(SETUP, 'replay="unsafe"', 'replay="unsafe", approve=True'), TURN])
+def test_a_visitor_is_offered_only_what_the_kernel_allows(workspace, new_page):
+    limited = """
+hasty = Agent("hasty", model=scripted, tools=[find_order, refund], max_iterations=1)
+book.start(hasty, "Refund order 42.", conversation=True)
+"""
+    serve(workspace, [APPROVED_SETUP, TURN, limited])
+    ada = Visitor(workspace, new_page(viewport={"width": 1000, "height": 1400}))
+    expect(ada.cards).to_have_count(2)
+    expect(ada.card.locator(".ab-ask")).to_contain_text("max_iterations")
+    expect(ada.card.locator(".ab-answers").get_by_role("button")).to_have_text(["More"])
+    asking = ada.cards.first
+    choose(asking.get_by_role("button", name="More"))
+    expect(asking.locator(".ab-answers").get_by_role("button")).to_have_text(["Approve", "Deny…", "More"])
+    asking.locator(".ab-model summary").last.click()
+    expect(asking.get_by_role("tab", name="Response")).to_be_visible()
+    expect(asking.get_by_role("button", name=re.compile("fork|Sample|Cancel"))).to_have_count(0)
+
+
+def test_a_visitor_approves_the_call_of_a_waiting_cell_and_forks_if_the_author_allows_it(workspace, new_page):
+    serve(workspace, [f'import os\nos.environ["AGENTBOOK_VISITOR_RIGHT"] = "run"\n{APPROVED_SETUP}', TURN])
     ada = Visitor(workspace, new_page())
     expect(ada.card).to_contain_text("May refund run?")
     assert payments(workspace.notebooks) == []

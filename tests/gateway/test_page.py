@@ -42,12 +42,13 @@ def send(http, run, kind, **more):
 def test_a_message_needs_the_right_for_what_it_does(gateway):
     run = gateway.book.start(asking, None)
     reader, talker = (gateway.client(gateway.issue(right, right)) for right in ("read", "talk"))
-    for kind in ("say", "withdraw", "answer", "approve", "deny"):
+    for kind in ("say", "withdraw", "withdraw_and_resume", "answer", "approve", "deny"):
         assert send(reader, run.id, kind).status_code == 403
     for kind in ("resolve", "rule", "raise", "resume", "retry", "cancel", "edit_arguments", "pretend", "edit", "fork"):
         assert send(talker, run.id, kind).status_code == 403
-    for kind in ("estimate", "sample", "dismiss", "withdraw_and_resume"):
+    for kind in ("estimate", "sample", "dismiss"):
         assert send(talker, run.id, kind).status_code == 403
+    assert "not halted at a message" in send(talker, run.id, "withdraw_and_resume").text
     assert send(gateway.http, run.id, "run_again").status_code == 422
     send(reader, run.id, "cancel", part="graph")  # a tab's message needs only the right to read, and is no command
     assert run.pending(DEADLINE)

@@ -292,7 +292,7 @@ def test_a_job_for_each_order_names_its_run_in_every_magic_and_repeats_nothing(s
 
 @pytest.fixture
 def visitors(tmp_path, setup_cell):
-    kernels = [Kernel(tmp_path, VOILA_BASE_URL="/").start() for _ in range(2)]
+    kernels = [Kernel(tmp_path, VOILA_BASE_URL="/", AGENTBOOK_VISITOR_RIGHT="run").start() for _ in range(2)]
     try:
         for kernel in kernels:
             assert not kernel.execute(setup_cell + AGENT, allow_stdin=False).errors
@@ -340,5 +340,10 @@ def test_a_visitor_cannot_resolve_an_effect_key_that_another_visitor_shares(visi
     second = visitors[1]
     card = second.execute("run", allow_stdin=False).chat
     reply = ask(second, card, type="resolve", subject="card", outcome="did_not_happen")
+    assert "another run shares this call's effect key" in str(reply)
+    dashboard = second.execute("book", allow_stdin=False).dashboard
+    ask(second, dashboard, type="snapshot")
+    own = second.value("run.id").strip("'")
+    reply = ask(second, dashboard, type="resolve", run=own, subject="card", outcome="did_not_happen")
     assert "another run shares this call's effect key" in str(reply)
     assert second.value("book.effects('pay:7')[0].state") == "'unknown'"

@@ -23,7 +23,7 @@ from support.deadlines import DEADLINE
 
 TESTS = Path(__file__).parents[1]
 WIDGET = "application/vnd.jupyter.widget-view+json"
-_CARDS = "Card|Experiment"
+_CARDS = "Card|Experiment|Laboratory"
 OUTPUTS = ("stream", "display_data", "update_display_data", "execute_result", "error", "clear_output")
 
 
@@ -201,6 +201,10 @@ class Kernel:
         comm, _, part = comm.partition("/")
         data = {"method": "custom", "content": {**content, "part": part} if part else content}
         self._session.send(self._shell, "comm_msg", {"comm_id": comm, "data": data})
+
+    def set_state(self, comm: str, state: dict) -> None:
+        """Set the traits of a widget from the front end."""
+        self._session.send(self._shell, "comm_msg", {"comm_id": comm, "data": {"method": "update", "state": state}})
 
     def close_comm(self, comm: str) -> None:
         """Close a widget from the front end."""

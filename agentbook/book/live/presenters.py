@@ -194,6 +194,9 @@ class DashboardPresenter:
     def _limit(self) -> int:
         return min(LINES + self._more * _MORE, dashboard.MAX_LINES)
 
+    def lists(self, run: str) -> bool:
+        return any(line.run == run for line in self._sent.lines)
+
     async def answer(self, message: Mapping[str, object]) -> None:
         if message.get("type") == "snapshot":
             self._query = self._first
