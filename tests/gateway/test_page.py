@@ -48,7 +48,7 @@ def test_a_message_needs_the_right_for_what_it_does(gateway):
         assert send(talker, run.id, kind).status_code == 403
     for kind in ("estimate", "sample", "dismiss"):
         assert send(talker, run.id, kind).status_code == 403
-    assert "not halted at a message" in send(talker, run.id, "withdraw_and_resume").text
+    assert "no longer halted" in send(talker, run.id, "withdraw_and_resume").text
     assert send(gateway.http, run.id, "run_again").status_code == 422
     send(reader, run.id, "cancel", part="graph")  # a tab's message needs only the right to read, and is no command
     assert run.pending(DEADLINE)

@@ -157,10 +157,13 @@ def test_an_approval_of_a_visitor_takes_no_options(visitor):
 
 def test_a_visitor_continues_without_a_message_but_resumes_no_other_halt(visitor):
     card = visitor.execute("run = book.start(clerk, 'hi', conversation=True)\nrun.wait()\nrun").chat
-    assert "not halted at a message" in ask(visitor, card, type="withdraw_and_resume", request="none")["message"]
+    assert "no longer halted" in ask(visitor, card, type="withdraw_and_resume", request="none")["message"]
     assert ask(visitor, card, type="say", mode="follow_up", text="break", request="long")["type"] == "done"
     chat(visitor, card, "halted")
-    assert ask(visitor, card, type="withdraw_and_resume", request="long")["type"] == "done"
+    (halt,) = visitor.until(lambda: ask(visitor, card, type="snapshot")["chat"]["asks"])
+    assert (
+        ask(visitor, card, type="withdraw_and_resume", subject=halt["subject"], since=halt["since"])["type"] == "done"
+    )
     assert ask(visitor, card, type="say", mode="follow_up", text="hi", request="short")["type"] == "done"
     assert visitor.value("run.wait()") == "'hello'"
 

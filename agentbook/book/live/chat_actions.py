@@ -8,7 +8,6 @@ from typing import cast
 
 from agentbook.base.codec import schemas
 from agentbook.base.errors import OperationRejected, UsageError
-from agentbook.base.halt_messages import split_drop_advice
 from agentbook.book import Book, Run, tries
 from agentbook.book.commands import operations
 from agentbook.book.commands.options import ResumeFilters
@@ -38,8 +37,6 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
     text = _text(message, "text")
     if since and any(waiting.since != since for waiting in await _pending(run, subject)):
         raise OperationRejected(f"Run {run.id} has continued and halted again. Check it, then decide.", "moved_on")
-    if message.get("type") == "withdraw_and_resume" and (by or only):
-        await _check_drop_is_offered(run)
     match message.get("type"):
         case "say":
             mode = _text(message, "mode")
@@ -129,15 +126,6 @@ async def act_on_book(book: Book, message: Mapping[str, object], by: str | None 
         case _:
             return None
     return {"type": "done", "id": str(message.get("id")), "report": str(result)}
-
-
-async def _check_drop_is_offered(run: Run) -> None:
-    """Keep a user who may only talk from resuming any other halt with "Continue without this message"."""
-    connection = run.book.core.connection
-    current = await storage.require(connection, run.id)
-    causes = [waiting.cause async for waiting in waiting_in(connection, current.snapshot) if waiting.kind == "error"]
-    if not any(split_drop_advice(cause)[1] for cause in causes):
-        raise OperationRejected(f"Run {run.id} is not halted at a message. Check its state.", "moved_on")
 
 
 async def _withdraw(run: Run, request_id: str) -> None:
