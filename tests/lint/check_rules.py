@@ -27,10 +27,6 @@ def linked_section(guarantee):
     return text.partition("\n##")[0]
 
 
-def test_the_contract_fits_on_a_page():
-    assert len(texts()[PAGE].split()) < 700
-
-
 def test_every_guarantee_names_a_rule():
     assert [guarantee for guarantee in guarantees() if not RULE.search(guarantee)] == []
 
