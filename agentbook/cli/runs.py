@@ -191,6 +191,8 @@ def resume(
         raise UsageError("Specify the runs: `agentbook resume RUN`, or `agentbook resume --all`.")
     if trusted:
         book.trust()
+        if not json:
+            say("The approvals of code, the pickles and the modules in this book are trusted.")
     if selects_all:
         report = book.core.service.call(operations.resume_all, book.core, options)
         if json:

@@ -105,7 +105,8 @@ class _NewFork:
         histories = {run.id: History(run.filled()) for run in (original, *original.below.values())}
         calls = views.call_list.CallList(original.id, call_tree(histories[original.id], histories.get))
         point = None if change.at is None else calls.find(change.at)
-        fork = fork_of_nothing(self._core.redactor, change.live, change.pretend).model_copy(update={"of": original.id})
+        source = {"of": original.id, "from_file": self._is_file}
+        fork = fork_of_nothing(self._core.redactor, change.live, change.pretend).model_copy(update=source)
         value: list[JsonValue] = []  # empty unless the user replaces the outcome, which may be None
         changes = [codec.encode(change.pretend, "pretend"), str(change.instructions or "")]
         if point is not None:

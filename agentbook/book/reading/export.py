@@ -421,7 +421,7 @@ def load(path: str | Path) -> LoadedRun:
         True
     """
     runs: list[Whole] = []
-    for number, line in _lines(Path(path)):
+    for number, line in _lines(Path(path).expanduser()):
         if "agentbook" not in line and not runs:
             break
         if line.get("agentbook", FORMAT_VERSION) != FORMAT_VERSION:

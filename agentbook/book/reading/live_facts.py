@@ -237,7 +237,7 @@ async def _ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> As
         case "suspended":
             return ask(f"{name} is suspended until you resume it.", cause)
         case "error":
-            title = prose(waiting.error) or f"{name} cannot continue with its current code."
+            title = prose(waiting.error) or f"{name} cannot continue."
             # The stored advice is code; here there is a button.
             cause = waiting.cause
             for in_notebook in (False, True):

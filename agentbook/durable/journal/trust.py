@@ -26,8 +26,8 @@ BOOK = "book"
 """The item whose mark stands for all others."""
 
 FOREIGN_PERMISSION = (
-    "This book is a copy, and the permission for this run came with it. Decide yourself, or call book.trust() if you "
-    "trust its author."
+    "This book is a copy, so the permission that came with it does not count. If you trust its author, call "
+    "book.trust() before you approve: the run's pickles and modules need that too."
 )
 """The reason of an approval that a permission would have replaced in the original book."""
 

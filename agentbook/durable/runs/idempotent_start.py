@@ -109,7 +109,7 @@ _IDENTITY = ("kind", "name", "driver", "parent", "input", *(f"{mode} setting" fo
 def _identity(run: RunSnapshot) -> tuple[object, ...]:
     fork = None
     if run.fork is not None:
-        fork = run.fork.model_dump(exclude={"calls"})  # a running original makes further calls
+        fork = run.fork.model_dump(exclude={"calls", "from_file"})  # a running original makes further calls
     return run.what, run.type, run.driver, run.parent, digest(run.input), run.conversation, run.saga, fork, run.stepping
 
 
@@ -126,7 +126,7 @@ def _describe(run: RunSnapshot) -> str:
     mode_values = _identity(run)[-len(_MODES) :]
     modes = "".join(f", with {mode}" for mode, value in zip(_MODES, mode_values, strict=True) if value)
     if run.fork is not None:
-        settings = run.fork.model_dump(exclude={"calls", "place"}, exclude_defaults=True)
+        settings = run.fork.model_dump(exclude={"calls", "from_file", "place"}, exclude_defaults=True)
         modes = modes.replace("fork", f"fork {_abbreviate(settings)}")
     return f"{run.what} {run.type} driven by a {run.driver}{source}{modes}, input {_abbreviate(run.input)}"
 

@@ -139,6 +139,7 @@ class Fork(_SnapshotPart):
 
     Attributes:
         of: the id of the original, which may be gone. None for a fork of nothing, such as a case of an evaluation.
+        from_file: True if the original was read from an export, so that the book need not have it.
         at: the position of the original's call at which the fork leaves it. `place` identifies that call.
         change: a digest of the value at that point.
         live: the names of the tools and steps that run for real.
@@ -148,6 +149,7 @@ class Fork(_SnapshotPart):
     """
 
     of: str | None = None
+    from_file: bool = False
     at: str | None = None
     place: str | None = None
     change: str | None = None

@@ -114,7 +114,8 @@ def chat_of(
         news = ""
         if facts.fork.of:
             news = f"It is a {words.fork(facts.fork.of, facts.fork.at)}.{_copied_calls(history)}"
-        frame = replace(frame, lead="This is an experiment.", news=news, original=facts.fork.of)
+        original = None if facts.fork.from_file else facts.fork.of
+        frame = replace(frame, lead="This is an experiment.", news=news, original=original)
     asks = [placed(ask, history) for ask in asks]
     entries = _asked_once(_failed_once(entries, asks), asks)
     finished_at = _finished_at(timeline)

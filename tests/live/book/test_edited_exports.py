@@ -278,6 +278,18 @@ def test_an_answer_in_a_file_cannot_pose_as_an_approval_of_the_fork(new_book, tm
     assert (fork.status, paid) == ("waiting", [True])
 
 
+def test_the_card_of_a_fork_offers_its_original_only_if_that_is_in_the_book(book, tmp_path, monkeypatch):
+    for variable in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(variable, str(tmp_path))
+    agent = Agent("clerk", model=ScriptedModel(["Done."]))
+    run = book.start(agent, "go")
+    run.wait(DEADLINE)
+    assert run.export("~/run.jsonl") == tmp_path / "run.jsonl"
+
+    forks = [book.fork(original, code=agent) for original in (run, agentbook.load("~/run.jsonl"))]
+    assert [fork.chat.frame.original for fork in forks] == [run.id, None]
+
+
 def test_a_value_whose_class_has_code_is_forked_if_it_is_trusted(new_book, tmp_path):
     lease = Lease(str(tmp_path / "hashed"))
     book = new_book()
