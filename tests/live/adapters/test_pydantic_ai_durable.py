@@ -292,7 +292,7 @@ async def test_a_caller_that_leaves_cuts_only_a_safe_tool(book, replay, paid):
     gate.opened.set()
     await asyncio.wait([request])
     assert (request.cancelled(), shop.asked) == (True, [0])
-    assert (await shop.run(), shop.paid) == ("go, paid", paid)
+    assert (await shop.run(durable=Durable("order", replay=replay)), shop.paid) == ("go, paid", paid)
 
 
 async def test_a_cancelled_run_is_an_ordinary_error_for_its_caller(book):

@@ -163,6 +163,7 @@ class Calls:
             "agents": book.agents,
             "calls": book.calls,
             "costs": book.costs,
+            "trust": book.trust,
             "purge": lambda: book.purge(run.id),
             "prune": lambda: book.prune(60),
             "effects": book.effects,
