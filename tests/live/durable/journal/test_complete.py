@@ -215,7 +215,7 @@ DAMAGES = {
     "another record version": (
         lambda lines: [line.replace(b'"record":{"v":8', b'"record":{"v":9') for line in lines],
         FormatVersion,
-        "version 7",
+        "version 9",
     ),
     "a record without a field": (lambda lines: [line.replace(b'"n":0,', b"") for line in lines], JournalError, "no n"),
 }
