@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from functools import reduce
 from html import unescape
 from itertools import count
 
@@ -222,9 +221,9 @@ def test_model_text_streams_word_by_word_and_is_replaced_by_the_record(talk):
     chat(talk, comm)
     talk.open_gate("spoken-begin")
     for word in ("one", "two", "three"):
-        talk.until(lambda word=word: f"{word}</p>" in reduce(with_piece, drafts(talk, comm), ""))
+        talk.until(lambda word=word: f"{word}</p>" in draft_text(talk, comm))
         talk.open_gate(f"spoken-{word}")
-    assert "<p>one two three</p>" in reduce(with_piece, drafts(talk, comm), "")
+    assert "<p>one two three</p>" in draft_text(talk, comm)
     talk.open_gate("spoken-end")
     ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
     assert texts(ended)[-1] == "one two three four"
@@ -238,16 +237,15 @@ def test_model_text_streams_word_by_word_and_is_replaced_by_the_record(talk):
     assert ask(talk, comm, type="snapshot")["drafts"] == []
 
 
-def drafts(kernel, comm):
-    """Return the streamed drafts, with their arrival times."""
-    mine = [each for each in list(kernel.heard) if each.kind == "comm_msg" and each.content["comm_id"] == comm]
-    custom = [each for each in mine if each.content["data"].get("method") == "custom"]
-    return [each for each in custom if each.content["data"]["content"]["type"] == "draft"]
-
-
-def with_piece(shown, heard):
-    told = heard.content["data"]["content"]
-    return shown[: told["at"]] + told["draft"]["text"]
+def draft_text(kernel, comm):
+    """Return the draft as a page builds it. If the request was sent before the snapshot, it starts in that snapshot."""
+    shown = ""
+    for told in kernel.told(comm):
+        if told["type"] == "snapshot":
+            shown = "".join(draft["text"] for draft in told["drafts"])
+        elif told["type"] == "draft":
+            shown = shown[: told["at"]] + told["draft"]["text"]
+    return shown
 
 
 def test_a_call_is_approved_or_denied_in_the_chat(talk):
