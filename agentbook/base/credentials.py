@@ -256,7 +256,7 @@ class CredentialFinder:
 def hide_servers(value: Any) -> bool:
     """Replace the URL, headers and token of each remote MCP server in plain JSON. Return True if there was any.
 
-    Whoever knows such a URL can often use the server, and nothing shows which URLs are public.
+    Such a URL often grants access to the server, and agentbook cannot tell which URLs are public.
     """
     fields = list(_server_fields(value))
     for holder, name in fields:

@@ -42,7 +42,7 @@ class Link:
 
     @contextmanager
     def silent(self):
-        """Nothing arrives, and nobody is told. What was sent meanwhile arrives afterwards."""
+        """Hold all data without closing a connection, and deliver it after the block."""
         self._thread.loop.call_soon_threadsafe(self._passing.clear)
         try:
             yield
