@@ -17,7 +17,7 @@ from agentbook.agents.worker.turn import Turn
 from agentbook.agents.worker.turn_inputs import TurnInputs
 from agentbook.base import codec
 from agentbook.base.codec.annotations import output_type_error
-from agentbook.base.errors import AgentbookError, AnswerStopped, ConfigError, HaltSignal, InputsQueued, RunEnded
+from agentbook.base.errors import AgentbookError, AnswerStopped, ConfigError, HaltSignal, InputsQueued
 from agentbook.base.ids import check_name, root_of
 from agentbook.durable.calls.scopes import Scope
 from agentbook.durable.calls.step_identity import is_serializable
@@ -50,12 +50,6 @@ class ConversationTurn(NamedTuple):
 
 class RequestLimitReached(AgentbookError):
     """Raised by `SessionAgent.answer` at `max_requests`. The run halts until an operator raises the limit."""
-
-
-class UnrecordedRequest(RunEnded):
-    """A model request was not sent, because its run has ended. `digest` identifies the request."""
-
-    digest = ""
 
 
 @dataclass(eq=False)
@@ -117,15 +111,6 @@ class SessionAgent(WrappedAgent):
         if self.lacks is not None:
             raise ConfigError(f"Agent {self.name} {self.lacks}")
         redact_environment(redactor)
-
-    async def first_new_call(self, run_input: object) -> str | None:
-        try:
-            await self.answer(ConversationTurn(run_input, None, [], None))
-        except UnrecordedRequest as request:
-            return request.digest
-        except RunEnded:
-            return "tool call"
-        return None
 
     async def turn(self, turn: Turn) -> None:
         turn.redactor.learn(self.secrets)

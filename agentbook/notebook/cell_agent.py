@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from agentbook.base.notices import echo
 from agentbook.book import Book, Run, tries
+from agentbook.book.checking import Verdict, check
 from agentbook.book.runtime.notebook_origin import acting_for
 from agentbook.book.starting import Starter, check_try
 from agentbook.book.tries import CurrentCode, Message
@@ -32,11 +33,13 @@ class CellAgent:
 
     Attributes:
         fault: the fault armed by ``%crash``, until a run receives it.
+        verdict: that of the check which `why_outdated` has made, if any.
     """
 
     book: Book
     code: CurrentCode
     fault: Fault | None = None
+    verdict: Verdict = field(default_factory=Verdict)
 
     def why_outdated(self, run: RunSnapshot, message: Message) -> list[str]:
         """Return why a message needs a new try. If the run first resumes with an edit, say so."""
@@ -45,7 +48,12 @@ class CellAgent:
         now = None if changes else core.snapshot_of(run.run)
         if now is not None and now.as_try is not None and message.request_id in now.as_try.fixed:
             echo("The run resumes with your edit. To apply the edit to its earlier calls too, run the cell again.")
-        return changes
+        if now is None:
+            return changes
+        if self.code.reread:
+            echo(f"Run {run.run} is unfinished, so --reread has no effect. Run the cell again once it has answered.")
+        self.verdict = core.service.call(check, core, now, self.code, message.request_id)
+        return list(self.verdict.changes)
 
     def first_try(self, run_id: str, opening: Opening) -> Run:
         return self._start(run_id, opening, self.code.first_try())
@@ -65,7 +73,9 @@ class CellAgent:
         check_try(self.code, (message or opening).content, core.redactor)
         if self.fault is not None:
             check_tool(self.code.agent, self.fault)
-        prepared = core.service.call(tries.next_try, core, run.run, self.code, changes, message, run_id=run_id)
+        prepared = core.service.call(
+            tries.next_try, core, run.run, self.code, changes, message, run_id=run_id, fresh=self.verdict.fresh
+        )
         return self._start(prepared.run_id, opening, prepared.as_try)
 
     def attach(self, run: RunSnapshot) -> None:

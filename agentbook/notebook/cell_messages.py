@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from pydantic import JsonValue
@@ -19,6 +19,7 @@ from agentbook.book.run import snapshot_of
 from agentbook.book.runtime.definitions import variables_named
 from agentbook.book.runtime.notebook_origin import acting_for, here, whose
 from agentbook.book.tries import CurrentCode, Message
+from agentbook.durable.calls.rereads import Checked
 from agentbook.durable.runs import control, inputs
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.calls import Call
@@ -165,7 +166,9 @@ class CellMessage:
         agent = self._trying_agent
         if agent is None:
             self._report_if_edited(recorded, received)
-            return self._card(recorded, "finished")
+            is_missing = self.rerun == "current" and is_of_turn(snapshot_of(self.run))
+            checked = Checked(why_not="this kernel does not have the agent. Run its cell") if is_missing else None
+            return replace(self._card(recorded, "finished"), checked=checked)
         is_edited = plain_id(recorded) != self._id or self._is_edited(recorded, received)
         run = snapshot_of(self.run)
         if recorded in received.read or is_edited:
@@ -176,7 +179,7 @@ class CellMessage:
         else:
             self._note_code(recorded)
             self.run.book.core.definitions.renew_for_message(run.run, self.mode)
-        return self._card(recorded, "finished")
+        return replace(self._card(recorded, "finished"), checked=agent.verdict.checked)
 
     def _displaced(self, received: _Received, recorded: str | None) -> str | None:
         """In Run All, return the follow-up that has this one's place, although no cell above has sent it.
@@ -265,7 +268,7 @@ def is_of_turn(run: RunSnapshot) -> bool:
     return whose(origin, here()) != "other"
 
 
-def agent_of_conversation(run: Run) -> CellAgent | None:
+def agent_of_conversation(run: Run, *, reread: bool = False) -> CellAgent | None:
     """Return the agent that the ``%%turn`` cell of a conversation would use now, if this kernel has it."""
     snapshot = snapshot_of(run)
     if not is_of_turn(snapshot):
@@ -273,7 +276,7 @@ def agent_of_conversation(run: Run) -> CellAgent | None:
     variables = variables_named(snapshot.type)
     started = run.book.core.worker.known.runs.get(run.id)
     candidates = [variables.get(started.variable or "", started.what)] if started else list(variables.values())
-    codes = [CurrentCode.of(agent) for agent in reversed(candidates) if isinstance(agent, BaseAgent)]
+    codes = [CurrentCode.of(agent, reread=reread) for agent in reversed(candidates) if isinstance(agent, BaseAgent)]
     if not codes:
         return None
     return CellAgent(run.book, min(codes, key=lambda code: len(code.edits_since(snapshot))))

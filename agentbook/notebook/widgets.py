@@ -57,6 +57,7 @@ from agentbook.book.starting import Starter
 from agentbook.book.tries import CurrentCode, newest_try
 from agentbook.book.waiting import front_end
 from agentbook.book.waiting.prompts import CardPlace
+from agentbook.durable.calls.rereads import Checked
 from agentbook.durable.journal.records import timestamp
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
@@ -513,7 +514,7 @@ class CardWidget(LiveWidget):
         frame = replace(frame, fork=self._forks.get(card.run.id))
         if self._right != "run":  # the author has displayed the fork, and not its original
             frame = replace(frame, original=None)
-        return for_execution(frame, card.found, self._made, tab=card.tab, is_opaque=card.is_opaque)
+        return for_execution(frame, card.found, self._made, tab=card.tab, checked=card.checked)
 
     def _present(self, card: RunCard) -> None:
         self._card = card
@@ -632,7 +633,7 @@ class RunCard:
         message: The request id of the message whose exchange the chat shows; None for the whole conversation.
         typed: That message as it stands in the cell, which the card does not repeat.
         tab: The tab that is initially open.
-        is_opaque: True if the cell has looked for edits of its agent, and may have missed one.
+        checked: What the cell has found when it checked the recorded answer.
     """
 
     run: Run
@@ -641,7 +642,7 @@ class RunCard:
     message: str | None = None
     typed: str | None = None
     tab: TabName = "chat"
-    is_opaque: bool = False
+    checked: Checked | None = None
 
     def show(self, *, waits: bool = False) -> Future[None]:
         """Display the card. The future completes once the run is idle and the static copy is up to date.

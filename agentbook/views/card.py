@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from agentbook.durable.calls.rereads import Checked
 from agentbook.durable.journal.records import TERMINAL
 from agentbook.views import words
 from agentbook.views.timeline.run_timeline import Timeline
@@ -91,11 +92,11 @@ def frame_of(timeline: Timeline, *, asks: Sequence[str], explained: bool, last: 
     )
 
 
-def for_execution(frame: Frame, found: Found | None, at: str, *, tab: TabName, is_opaque: bool = False) -> Frame:
+def for_execution(frame: Frame, found: Found | None, at: str, *, tab: TabName, checked: Checked | None = None) -> Frame:
     """Adapt a card's notice to the state in which the cell `found` the run, when it was executed `at` (RFC 3339).
 
     Args:
-        is_opaque: True if the cell may have missed an edit of its agent.
+        checked: what the cell has found when it checked the recorded answer.
     """
     if found == "purged":
         return replace(frame, lead="", news=words.PURGED)
@@ -104,7 +105,7 @@ def for_execution(frame: Frame, found: Found | None, at: str, *, tab: TabName, i
         return frame
     if found == "finished" and frame.ended is not None and frame.ended <= at:
         tries = frame.tries and replace(frame.tries, is_recorded=True)
-        news = f"{words.RECORDED_RESULT} {words.ONLY_SOME_EDITS}" if is_opaque else words.RECORDED_RESULT
+        news = words.RECORDED_RESULT if checked is None else f"This is the recorded result. {checked.line()}"
         return replace(frame, lead="", news=news, recorded=bool(frame.ended), tries=tries)
     if found == "taken_up" and not frame.eventful:
         return replace(frame, lead="Resumed.", news="This run was started earlier. Completed calls are not repeated.")

@@ -14,13 +14,9 @@ from agentbook.adapters.calls import (
     AdapterReply,
 )
 from agentbook.adapters.session.steps import SessionSteps, Work
-from agentbook.adapters.turns import (
-    UnrecordedRequest,
-)
 from agentbook.base import codec
 from agentbook.base.errors import (
     ConfigError,
-    RunEnded,
     ToolError,
 )
 from agentbook.base.usage import AUXILIARY, read_usage
@@ -122,12 +118,7 @@ class ModelRequests:
         described = WithRole(
             request, role, read=lambda _: facts, sent=read_request, convert=partial(adopted_reply, adopt)
         )
-        try:
-            stored = await self._steps.perform(name, described, CallPolicy(replay=replay), made_by=made_by)
-        except RunEnded as ended:
-            refusal = UnrecordedRequest(str(ended))
-            refusal.digest = described.with_request(described.request_parts((), {})).role.request or ""
-            raise refusal from None
+        stored = await self._steps.perform(name, described, CallPolicy(replay=replay), made_by=made_by)
         value = self._run.facts.steps[name].value
         if value is None:
             raise ConfigError(f"Cannot use {stored!r:.80} as the reply of {name}: a request is resolved as not sent.")

@@ -186,12 +186,6 @@ class WrappedAgent(BaseAgent):
 
     agent: Any
     tools = ()
-    is_opaque = False
-    """True if its model and instructions cannot always be read, so that a change may show only in `first_new_call`."""
-
-    async def first_new_call(self, run_input: object) -> str | None:
-        """Replay the enclosing run, which has ended. Return a digest of the first unrecorded call, or None."""
-        raise NotImplementedError
 
     @property
     def lacks(self) -> str | None:

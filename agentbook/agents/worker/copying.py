@@ -98,6 +98,14 @@ class Copier:
         source = self._sources.get(place_of(self._run, "tool", key))
         return self._original.changes_by_source.get(source or "", {})
 
+    def hook_result(self, length: int) -> JsonValue:
+        """Return the `HistoryEdited.value` for a conversation of this length, or None to call the history hook."""
+        del length
+        return None
+
+    def note_inputs(self, request_ids: Iterable[str]) -> None:
+        """Learn of the messages that have joined the conversation."""
+
     def is_before_point(self, iteration: int) -> bool:
         """Return True if the point is in a later turn of this journal."""
         return self._ahead is not None and iteration < self._original.calls[self._ahead].iteration

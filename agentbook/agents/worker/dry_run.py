@@ -16,6 +16,7 @@ from typing import NamedTuple
 from agentbook.agents.authoring import Runnable
 from agentbook.agents.worker.attempt import attempt
 from agentbook.agents.worker.event_loops import enter_run
+from agentbook.agents.worker.interceptors import EarlierRuns
 from agentbook.agents.worker.registry import registration_of, sub_agents_of
 from agentbook.agents.worker.scratch_book import ScratchBook
 from agentbook.agents.worker.turn import Turn
@@ -61,6 +62,7 @@ class DryRun:
         self.error: Exception | None = None
         self.log = ReplayLog()
         self.cache = FoldCache()
+        self.earlier = EarlierRuns()
         self._connection = book.connection
         self._redactor = redactor
         self._registration = registration_of(code)
@@ -101,7 +103,7 @@ class DryRun:
         )
         limits = Limits(restart_limit=None, max_calls=self._connection.settings.max_calls)
         run_input = await storage.input_of(self._connection, self.run)
-        task = TurnTask(request, limits, self.run, run_input, step.woken, step.stop, self.log)
+        task = TurnTask(request, limits, self.run, run_input, step.woken, step.stop, self.log, self.earlier)
         return Turn(task, TurnClaim(self._connection, self.cache, self._redactor), make_sub_agents=sub_agents_of)
 
     async def _call_code(self, turn: Turn) -> None:

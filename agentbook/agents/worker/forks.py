@@ -31,6 +31,7 @@ from agentbook.durable.calls.gate import (
     Use,
     refuse_new_call,
 )
+from agentbook.durable.calls.rereads import Checking
 from agentbook.durable.calls.scopes import Scope
 from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.fenced_writer import Writer
@@ -105,6 +106,8 @@ def detached_context() -> Context:
     running = running_fork()
     if running is not None:
         context.run(RunScope(*running).enter)
+    if Checking.innermost() is not None:
+        context.run(Checking().enter)
     return context
 
 

@@ -14,6 +14,7 @@ from typing import cast
 from pydantic import JsonValue
 
 from agentbook.agents.authoring.agents import Agent, may_be_unsafe
+from agentbook.agents.worker.copying import copier_of
 from agentbook.base import codec
 from agentbook.base.errors import UsageError
 from agentbook.durable.calls.named import step_functions
@@ -39,7 +40,8 @@ async def edited_history(agent: Agent, journal: TurnJournal, messages: list[Mess
         await journal.writer.confirm_held()  # the hook may pay for a summary
         if journal.writer.before_call:
             await journal.writer.before_call("history", "")
-        result = await _call_hook(agent, messages)
+        copier = copier_of(journal)
+        result = (copier and copier.hook_result(len(messages))) or await _call_hook(agent, messages)
         if record is not None or result != list(range(len(messages))):
             edit = HistoryEdited(length=len(messages), value=result)
             record = await journal.writer.append(edit, what="the result of the history hook")

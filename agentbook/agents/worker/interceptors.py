@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import TypeVar, cast
 
 from pydantic import JsonValue
@@ -64,14 +65,16 @@ class EarlierRuns:
     Attributes:
         original: set for a fork.
         ledger: set for a try that has earlier ones.
+        copier: set in a check. It creates the interceptor that takes the place of a try's.
     """
 
-    __slots__ = ("_loading", "ledger", "original", "progress")
+    __slots__ = ("_loading", "copier", "ledger", "original", "progress")
 
     def __init__(self) -> None:
         self.original: Original | None = None
         self.ledger: Ledger | None = None
         self.progress: Progress | None = None
+        self.copier: Callable[[Writer], Interceptor] | None = None
         self._loading: asyncio.Lock | None = None
 
     async def load(self, connection: Connection, root: RunSnapshot) -> None:
@@ -120,7 +123,7 @@ class Interceptors:
         self, root: RunSnapshot, earlier: EarlierRuns, writer: Writer, code: TurnCode | None, *, is_stopping: bool
     ) -> None:
         self.fork: ForkInterceptor | None = None
-        reuse: TryInterceptor | None = None
+        reuse = earlier.copier and earlier.copier(writer)
         progress = earlier.progress
         if progress and root.fork and earlier.original is not None:
             self.fork = ForkInterceptor(root.fork, earlier.original, writer, progress)

@@ -418,6 +418,11 @@ def starts_from(call: Call) -> str | None:
     return _first(call, "starts_from") or None
 
 
+def runs_code(call: Call) -> bool:
+    role = role_of(call)
+    return bool(role.runs_code if role else _first(call, "runs_code"))
+
+
 def _first(call: Call, field: str) -> str:
     for event in call.events:
         value = getattr(event.record, field, None)

@@ -38,6 +38,7 @@ class ScratchBook:
         self.publish_decided = self.publish
         self._copied = copied
         self._written: list[Stored] = []
+        self._by_subject: dict[str, list[Stored]] = {}
         self._values: dict[str, bytes] = {}
 
     @property
@@ -57,6 +58,7 @@ class ScratchBook:
             raise WrongLastSequence("the run exists")
         seq = FIRST_WRITE + len(self._written)
         self._written.append(Stored(seq, subject, data))
+        self._by_subject.setdefault(subject, []).append(self._written[-1])
         return Ack(seq)
 
     async def last(self, stream: str, subject: str, *, rare: bool = False) -> Stored | None:
@@ -94,7 +96,10 @@ class ScratchBook:
         return {}
 
     def _messages(self, subject: str) -> list[Stored]:
-        written = [stored for stored in self._written if stored.subject == subject]
+        written = self._by_subject.get(subject, [])
+        if subject.endswith(("*", ">")):
+            matching = (messages for name, messages in self._by_subject.items() if name.startswith(subject[:-1]))
+            written = sorted(itertools.chain(*matching), key=lambda stored: stored.seq)
         return [*self._copied.get(subject, ()), *written]
 
     async def _get_value(self, name: str) -> bytes | None:
@@ -108,11 +113,12 @@ class ScratchBook:
 
 
 class Overlay(ScratchBook):
-    """A scratch book on top of a live one, from which it only reads."""
+    """A scratch book on top of a live one, from which it only reads. With `only`, it sees just that stream."""
 
-    def __init__(self, live: Connection) -> None:
+    def __init__(self, live: Connection, only: str | None = None) -> None:
         super().__init__(live.settings, live.clock, {})
         self._live = live
+        self._only = only
         self._branched_at: dict[str, int | None] = {}
 
     async def book_id(self) -> str:
@@ -124,7 +130,10 @@ class Overlay(ScratchBook):
         return ack
 
     async def last(self, stream: str, subject: str, *, rare: bool = False) -> Stored | None:
-        return await super().last(stream, subject) or await self._live.last(stream, subject, rare=rare)
+        written = await super().last(stream, subject)
+        if written is not None or self._only not in (None, stream):
+            return written
+        return await self._live.last(stream, subject, rare=rare)
 
     async def at(self, stream: str, seq: int) -> Stored | None:
         return await super().at(stream, seq) or await self._live.at(stream, seq)
@@ -143,7 +152,7 @@ class Overlay(ScratchBook):
         **_: object,
     ) -> AsyncIterator[Stored]:
         last_live = self._branched_at.get(subject, upto)  # a live worker's later records are not part of the copy
-        if start < FIRST_WRITE and (last_live is None or last_live >= start):
+        if self._only in (None, stream) and start < FIRST_WRITE and (last_live is None or last_live >= start):
             async for stored in self._live.read(stream, subject, start=start, upto=last_live, size=size):
                 yield stored
         async for stored in super().read(stream, subject, start=start, upto=upto):

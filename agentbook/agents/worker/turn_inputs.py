@@ -48,6 +48,8 @@ class TurnInputs:
         # Copied messages get the request that they had before, so that its reply can be reused.
         others = not (is_early or copied)
         records = await self._placement.place(mode, journal.position, *more, first=copied, others=others)
+        if copier is not None:
+            copier.note_inputs(record.request_id for record in records)
         return [Placed.of(record) for record in records]
 
     async def place_before(self, name: str, mode: str) -> None:

@@ -45,7 +45,6 @@ from agentbook.durable.journal.fold import NamedStep
 from agentbook.durable.journal.records import Mismatch, Replay, timestamp
 from agentbook.durable.runs.control import until_free
 from agentbook.durable.runs.pending import Waiting
-from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.stored_calls import advice_with_positions, show_positions
 
 if TYPE_CHECKING:
@@ -305,14 +304,6 @@ async def in_block(
             book.core.cells.refused[run] = Waiting("error", run, run, run, since, "", "", mismatch=Mismatch.of(refusal))
         if isinstance(cell, HeldCell) and cell.has_warnings and not book.core.user.closing:
             await awaited(book.core.user.submit(cell.report_warnings()), detached(run))
-
-
-@asynccontextmanager
-async def replaying_ended(book: Book, run: RunSnapshot) -> AsyncGenerator[None]:
-    """Make an ended run the `enclosing_run`. Recorded calls return their outcomes, and any other raises `RunEnded`."""
-    cell, block = await book.core.user.acall(book.core.cells.begin_replay(run))
-    with CellBlockScope(CellBlock(Run(book, cell.run), cell, block)), BlockScope(block):
-        yield
 
 
 @asynccontextmanager

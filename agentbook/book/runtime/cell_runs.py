@@ -26,7 +26,7 @@ from agentbook.durable.journal.resolutions import StatedOutcome
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.control import acquire, first_of_cell, keep_head, leave
 from agentbook.durable.runs.pending import Waiting
-from agentbook.durable.runs.snapshots import Origin, RunSnapshot
+from agentbook.durable.runs.snapshots import Origin
 from agentbook.durable.runs.timers import now_of
 
 log = logging.getLogger(__name__)
@@ -87,11 +87,6 @@ class Cells:
         self.refused.pop(run, None)
         if isinstance(cell, HeldCell):
             cell.finished = False
-        return cell, cell.runtime.new_try()
-
-    async def begin_replay(self, run: RunSnapshot) -> tuple[EndedCell, CodeExecution]:
-        """Like `begin_block`, for an ended run of any kind."""
-        cell = await ended_cell(self._loops, run)
         return cell, cell.runtime.new_try()
 
     async def _entered(

@@ -69,6 +69,14 @@ def visitor() -> str:
     return _THIS_KERNEL if is_voila else app_visitor()
 
 
+def why_no_check() -> str:
+    """Return why the executing code never reads again for a finished answer, as a clause; empty if it does."""
+    if visitor():
+        return "the notebook is served as an application"
+    request = (ipython_shell().get_parent() or {}) if process_kind() == "kernel" else {}
+    return "a program executes the notebook" if request.get("content", {}).get("allow_stdin") is False else ""
+
+
 def own_name(name: str) -> str:
     """Return the id of the conversation that a cell calls `name`. Each visitor has one of their own."""
     if not visitor():

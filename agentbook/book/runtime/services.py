@@ -81,6 +81,7 @@ class Runtime:
         connection: The service loop's connection.
         last_run: See `Book`.
         run_of_cell: The id of the run that each notebook cell last started or found again, by `Origin.starter`.
+        confirmed: The ids of the tries whose answers a check has left as they were.
         last_writers: The writers that existed when the book began to close.
     """
 
@@ -100,6 +101,7 @@ class Runtime:
     refusals: FencedHolders = field(default_factory=FencedHolders)
     last_run: str | None = None
     run_of_cell: dict[str, str] = field(default_factory=dict[str, str])
+    confirmed: set[str] = field(default_factory=set[str])
     last_writers: list[Writer] = field(default_factory=list[Writer])
 
     @property

@@ -15,6 +15,7 @@ from agentbook.base.errors import ValueNotJournalable
 from agentbook.base.state.values import Changes
 from agentbook.durable.calls.call_previews import PreviewPort
 from agentbook.durable.calls.scopes import Scope
+from agentbook.durable.journal.records import Finding
 from agentbook.durable.journal.redaction import Redactor
 
 log = logging.getLogger(__name__)
@@ -41,6 +42,7 @@ class CallOutput(Scope):
         in_cell: True if a notebook cell is waiting for the call, and so displays its output too.
         on_end: functions to call before this call ends, while they can still add output.
         changed: what the call has changed in its run's state. Only the record of a return may list it.
+        kept: as in `ToolResult`.
     """
 
     __slots__ = (
@@ -55,6 +57,7 @@ class CallOutput(Scope):
         "_values",
         "changed",
         "in_cell",
+        "kept",
         "on_end",
     )
 
@@ -65,6 +68,7 @@ class CallOutput(Scope):
         self._call = call
         self.in_cell = in_cell
         self.changed: Changes | None = None
+        self.kept: Finding | None = None
         self.on_end: list[Callable[[], None]] = []
         self._redactor = redactor
         self._text = ""
@@ -103,7 +107,7 @@ class CallOutput(Scope):
 
     @property
     def is_empty(self) -> bool:
-        return not (self._text or self._values or self._omitted)
+        return not (self._text or self._values or self._omitted or self.kept)
 
     def write(self, text: str) -> None:
         self.preview(text)
@@ -152,7 +156,7 @@ class CallOutput(Scope):
 
     def fields(self, result: JsonValue = None) -> dict[str, JsonValue]:
         """Return the fields for the call's last record. Displayed objects that `result` also holds are left out."""
-        fields: dict[str, JsonValue] = {}
+        fields: dict[str, JsonValue] = {"kept": self.kept} if self.kept else {}
         if self._text:
             self._text = _COLOURS.sub("", self._text).replace("\r\n", "\n")
             self._truncate()

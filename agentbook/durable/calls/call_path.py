@@ -13,13 +13,16 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
 from typing import Generic, NamedTuple, TypeVar
 
-from agentbook.base.errors import HaltSignal, Signal
+from agentbook.base.errors import HaltSignal, Signal, ValueNotJournalable
 from agentbook.durable.calls import effect_keys
 from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.debugging import failure_listeners
 from agentbook.durable.calls.effect_naming import Effect
+from agentbook.durable.calls.gate import Reread, Use
 from agentbook.durable.calls.holds import Hold
 from agentbook.durable.journal import trust
 from agentbook.durable.journal.fenced_writer import Before, Writer
@@ -48,6 +51,7 @@ class DurableCall(ABC, Generic[Outcome]):
         is_answered: True if a given outcome replaces the function, as in a fork. The call then has no effect.
         on_late: receives a value that this turn can no longer record (internals/calls.md, Late results). `execute`
             sets it if the call must not be repeated.
+        reread: set by `admit` if the call is a read that has an equal recorded one.
     """
 
     writer: Writer
@@ -55,6 +59,7 @@ class DurableCall(ABC, Generic[Outcome]):
     policy: CallPolicy
     is_answered = False
     on_late: Callable[[object], None] | None = None
+    reread: Reread | None = None
 
     async def perform(self) -> Outcome | Hold:
         """Return the call's outcome, from the journal or by executing the call. Return a `Hold` if the call must wait.
@@ -79,7 +84,7 @@ class DurableCall(ABC, Generic[Outcome]):
             if not_started is not None:
                 return not_started
 
-            result = await self.execute()
+            result = await (self.execute() if self.reread is None else self.read_again(self.reread))
             return await self.record_outcome(result)
 
         return await self.supervise(run)
@@ -106,6 +111,19 @@ class DurableCall(ABC, Generic[Outcome]):
         if isinstance(taken, effect_keys.Duplicate):
             return await self.start_as_duplicate(taken)
         return await self.start()
+
+    async def read_again(self, reread: Reread) -> FunctionResult:
+        """Execute a read, unless a check has just done so. Then let `reread` choose the outcome to record."""
+        use = reread.outcome
+        if use is None:
+            result = await self.execute()
+            if result.started and isinstance(result.error, Exception | None):  # no signal and no cancellation
+                with suppress(ValueNotJournalable):  # `record_value` reports that
+                    use = reread.instead(self.as_use(result))
+            if use is None:
+                return result
+        self.answer_with(replace(use, source="", order=0))  # the call has started as one that runs
+        return await self.execute()
 
     async def record_outcome(self, result: FunctionResult) -> Outcome | Hold:
         """Record the function's value or error."""
@@ -181,6 +199,14 @@ class DurableCall(ABC, Generic[Outcome]):
     @abstractmethod
     async def execute(self) -> FunctionResult:
         """Call the function."""
+
+    @abstractmethod
+    def as_use(self, result: FunctionResult) -> Use:
+        """Return the outcome of the latest `execute`, with what it has displayed and changed."""
+
+    @abstractmethod
+    def answer_with(self, use: Use) -> None:
+        """Replace the function with one that only delivers a given outcome."""
 
     @abstractmethod
     async def record_value(self, value: object) -> Outcome:

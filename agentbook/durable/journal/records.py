@@ -136,6 +136,10 @@ class EffectKey(Part, frozen=True):
         return f"{self.token}.{self.generation}"
 
 
+Finding = Literal["changed", "fails"]
+"""How a read differs from the recorded one: it returns or displays something else, or it fails and had not before."""
+
+
 class CallCode(Part, frozen=True):
     """The code behind a call of a try or a fork, by which a later try decides whether to reuse the call.
 
@@ -385,7 +389,10 @@ class _Outcome(Envelope, frozen=True):
 
 
 class ToolResult(_Outcome, frozen=True):
-    """A tool call has ended. Replay ignores its text output, `printed`, and its displayed values, `shown`."""
+    """A tool call has ended. Replay ignores its text output, `printed`, and its displayed values, `shown`.
+
+    `kept` is set if a read gave another outcome than in an earlier try, and the record has that earlier one.
+    """
 
     one_of: ClassVar[tuple[str, ...]] = ("output", "error", "interrupted", "reused")
 
@@ -400,6 +407,7 @@ class ToolResult(_Outcome, frozen=True):
     printed: str = ""
     shown: JsonValue = None
     changed: Changes | None = None
+    kept: Finding | None = None
 
 
 class InputPlaced(Envelope, frozen=True):
@@ -527,7 +535,7 @@ class StepValue(_StepRecord, WithRequest, frozen=True):
     Attributes:
         args: a digest of the arguments, for a safe step. An unsafe step has it in its `StepAttempt`.
         made_by: digests of the code that produced the value. They never affect matching.
-        printed: with `shown`, the step's output, as in `ToolResult`.
+        printed: with `shown` and `kept`, as in `ToolResult`.
     """
 
     kind: Literal["step.value"] = "step.value"
@@ -540,6 +548,7 @@ class StepValue(_StepRecord, WithRequest, frozen=True):
     printed: str = ""
     shown: JsonValue = None
     changed: Changes | None = None
+    kept: Finding | None = None
 
 
 class StepError(_StepRecord, WithRequest, frozen=True):

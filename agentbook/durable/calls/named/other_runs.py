@@ -37,6 +37,7 @@ from agentbook.durable.calls.replay.code_tasks import (
     running_loop,
 )
 from agentbook.durable.calls.replay.replay_check import ReplayCheck
+from agentbook.durable.calls.rereads import Checking
 from agentbook.durable.calls.step_roles import WithRole
 from agentbook.durable.journal.error_outcomes import classify
 from agentbook.durable.journal.records import Observed, Role
@@ -55,8 +56,10 @@ async def admit_run(other: str, *, read_only: bool = False) -> None:
     thread records none, but is refused after a halt or a timeout. Any code pins the errors that it may have seen,
     because the run may be their fallback. That is all for a run that is `read_only`.
 
-    Raises as `WorkflowContext.step`.
+    Raises as `WorkflowContext.step`, and `UsageError` in a check.
     """
+    if Checking.innermost() is not None:
+        raise UsageError(f"The check of a finished cell cannot start or enter another run ({other}).")
     if not read_only:
         for task in _callers():
             execution = execution_of(task)

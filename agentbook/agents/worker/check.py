@@ -1,0 +1,285 @@
+"""`Check`: executes a finished exchange again in memory, to find out whether its answer is still current.
+
+The agent's own code and its uncached reads run. Every other call gets the outcome of an equal recorded one, and the
+first call that has none ends the check (internals/tries.md, Reading again).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from pydantic import JsonValue
+
+from agentbook.agents.authoring import BaseAgent
+from agentbook.agents.worker import originals
+from agentbook.agents.worker.attempt import attempt
+from agentbook.agents.worker.copying import DIVERGED, WAITS, Copier, use_of
+from agentbook.agents.worker.dry_run import DryRun
+from agentbook.agents.worker.event_loops import enter_run
+from agentbook.agents.worker.originals import OriginalCall, journal_of, place_of
+from agentbook.agents.worker.rereading import Comparison
+from agentbook.agents.worker.scratch_book import Overlay
+from agentbook.agents.worker.sub_agents import ChildRuns
+from agentbook.agents.worker.try_ledger import asking_calls, effects_in
+from agentbook.base import codec
+from agentbook.base.errors import CancelSignal, ModelError, Signal
+from agentbook.base.ids import OPENING
+from agentbook.durable.calls.gate import Decision, NewCall, NewStep, Reread, Use, refuse_new_call
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
+from agentbook.durable.calls.rereads import Checking, WhyNotRun
+from agentbook.durable.journal.fenced_writer import Writer
+from agentbook.durable.journal.payloads import filled
+from agentbook.durable.journal.records import Commit, Finding, HistoryEdited, InputPlaced, Pause
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.snapshots import RunSnapshot, StepSnapshot, Try
+from agentbook.durable.runs.timers import now_of
+from agentbook.history.calls import Call
+from agentbook.history.exchanges import by_message
+from agentbook.history.run_history import History
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.streams import PAYLOADS
+from agentbook.models.messages import FINAL_ANSWER
+
+_CLEANUP_SECONDS = 1.0
+
+_KEPT_FIELDS = ("run", "what", "type", "code", "input", "initial_state", "conversation", "origin", "labels", "fork")
+"""What the run of a check has in common with the recorded one."""
+
+
+class Recorded:
+    """A finished run, and the exchange of it that is checked.
+
+    Attributes:
+        original: all its calls. Those before the exchange are copied by place, as before the point of a fork.
+        calls: the calls of the exchange that `original` has, by their places.
+    """
+
+    def __init__(self, histories: Sequence[History], calls: Sequence[Call], message: str) -> None:
+        exchange = by_message(calls)[message]
+        placed = None if message == OPENING else exchange[0].events[0].record
+        if isinstance(placed, InputPlaced):
+            self.original = originals.original_of(histories, exchange[0], [originals.message_of(placed)])
+        else:
+            self.original = originals.original_of(histories, None, [])
+        self.calls = {originals.place_of_call(call): call for call in exchange}
+        self.asking = asking_calls(exchange)
+        self.effects = effects_in(calls)
+        self._all = {originals.place_of_call(call): call for call in calls}
+        requests = [event for call in exchange if call.kind == "model" for event in call.events]
+        self.failed_models = {event.name for event in requests if event.error}
+        self.failed_models -= {event.name for event in requests if event.kind == "returned"}
+        records = [event.record for history in histories for event in history.events]
+        self.commits = {(it.run, it.iteration): it for it in records if isinstance(it, Commit)}
+        self.hook_results = {(it.run, it.iteration): it.value for it in records if isinstance(it, HistoryEdited)}
+
+    def other_sides(self, read: OriginalCall) -> list[OriginalCall]:
+        """Return the equal calls that an effect separates from a read."""
+
+        def effects_before(call: OriginalCall) -> int:
+            return sum(effect.events[0].seq < self._all[call.place].events[0].seq for effect in self.effects)
+
+        equal = (self.original.calls[index] for index in self.original.by_signature.get(read.signature, ()))
+        return [other for other in equal if effects_before(other) != effects_before(read)]
+
+
+class Check(DryRun):
+    """One check. Use it on the user loop.
+
+    Args:
+        reads: False takes the reads from the journal too, and so compares only requests and answers.
+
+    Attributes:
+        read: the tools that were executed, with the first way in which one of their calls differed.
+        fresh: the outcomes of those calls, for the try that may follow.
+        has_reached_exchange: False while the check replays the answers to earlier messages.
+        difference: set if the code has made a new call, or given another answer. It identifies that call or answer.
+        failure: why the code has stopped without an answer, if it has.
+    """
+
+    def __init__(
+        self, live: Connection, redactor: Redactor, run: RunSnapshot, agent: BaseAgent, past: Recorded, *, reads: bool
+    ) -> None:
+        fields = {name: getattr(run, name) for name in _KEPT_FIELDS}
+        step = StepSnapshot(loop=run.step.loop, self_timed=True)
+        first = RunSnapshot(**fields, driver="parent", created=now_of(live), step=step, as_try=Try())
+        super().__init__(Overlay(live, only=PAYLOADS), redactor, first, agent)
+        self.earlier.copier = partial(_CheckInterceptor, self)
+        self.past = past
+        self.reads = reads
+        self.read: dict[str, Finding | None] = {}
+        self.not_run: dict[str, WhyNotRun] = {}
+        self.fresh: list[OriginalCall] = []
+        self.has_reached_exchange = not past.original.path
+        self.difference = ""
+        self.unmatched = ""
+        self.failure = ""
+        self.matches: dict[str, OriginalCall] = {}
+        self.permitted: set[str] = set()
+        self._has_held = asyncio.Event()
+
+    @property
+    def changed(self) -> list[str]:
+        """The tools whose new results a try must use. After an effect, which may be their cause, there are none."""
+        return [] if self.past.effects else [tool for tool, finding in self.read.items() if finding == "changed"]
+
+    async def execute(self) -> None:
+        """Execute turns until the exchange is answered, or something differs."""
+        enter_run("", self.run.run, self.run.fork)
+        runs = ChildRuns(self._connection)  # they advance without an engine
+        self.run = await runs.begin(self.run)
+        with Checking():
+            while True:
+                await self._execute_turn()
+                last = await storage.last_record(self._connection, self.run.run, self.run.step_name)
+                if not isinstance(last, Commit) or not last.advancing:
+                    break
+                if last.action == "complete" or last.wait is not None:
+                    self.difference = await self._other_answer(last)
+                    return
+                self.run = await runs.begin(self.run)
+        if self.held or (isinstance(last, Pause) and last.reason != "parked"):
+            self.difference = self.unmatched or "call"
+        elif isinstance(last, Commit | Pause) and last.error is not None:
+            self.failure = f"{last.error.type}: {last.error.message}"
+        else:
+            self.failure = getattr(last, "cause", None) or "it has ended without an answer"
+
+    async def _execute_turn(self) -> None:
+        turn = await self._new_turn()
+        work = asyncio.create_task(attempt(turn, self._call_code))
+        held = asyncio.create_task(self._has_held.wait())
+        try:
+            await asyncio.wait([work, held], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            held.cancel()
+            # As for a cancelled run: the code is not left suspended, and its `finally` blocks can start no call.
+            ended = CancelSignal("The check has ended.")
+            if not work.done():
+                turn.stop(ended)
+                work.cancel()
+                work.add_done_callback(lambda _: work.cancelled() or work.exception())
+                await asyncio.wait([work], timeout=_CLEANUP_SECONDS)
+            elif turn.code.suspended:
+                await turn.cancel_waiting(ended)
+        if not self.held:
+            with suppress(Signal):  # the journal says how the turn has ended
+                work.result()
+
+    async def _other_answer(self, answer: Commit) -> str:
+        recorded = self.past.commits.get((answer.run, answer.iteration))
+        output = (await filled(self._connection, answer)).output
+        if recorded is not None and (recorded.output is None or codec.same(recorded.output, output)):
+            return ""
+        return codec.digest(output)
+
+    async def _hold(self, journal: TurnJournal, name: str, key: str) -> None:
+        if key and key not in self.permitted:
+            self._has_held.set()
+            await super()._hold(journal, name, key)
+
+
+class _CheckInterceptor(Copier):
+    """Decides the calls of one journal of a check. A call that it does not permit or answer is held by `Check`."""
+
+    def __init__(self, check: Check, writer: Writer) -> None:
+        super().__init__(check.past.original, writer)
+        self._check = check
+        self._past = check.past
+        self._place = writer.place
+
+    def __call__(self, call: NewCall) -> Decision | None:
+        check = self._check
+        role = call.role if isinstance(call, NewStep) else None
+        is_bookkeeping = role is not None and role.is_bookkeeping
+        if not (is_bookkeeping or call.within):
+            copied = self.copy(call, may_match=False) if self._original.path else None
+            if copied is not None and copied is not DIVERGED:
+                return copied
+            if self.stop is not None:
+                return refuse_new_call(call)
+        is_part_of_code = role is not None or bool(call.within)  # a library's operation, or a step of a read
+        is_own = is_bookkeeping or call.name == FINAL_ANSWER or (call.kind == "step" and is_part_of_code)
+        if is_own and call.replay == "safe":
+            check.permitted.add(call.key)
+            return None
+        if call.kind == "agent" or call.within or (check.changed and call.kind == "model"):
+            return None
+        found = self._match(call)
+        if found is None:
+            is_skipped = call.kind == "model" and call.name in self._past.failed_models  # its fallback had answered
+            return Use(error=ModelError(f"{call.name} had not answered in the recorded run")) if is_skipped else None
+        if call.replay == "unsafe" or call.kind in ("model", *WAITS):
+            return use_of(found)
+        why_not = self._why_not_run(call, self._past.calls[found.place])
+        if why_not is not None:
+            check.not_run[call.name] = why_not
+            return use_of(found)
+        check.permitted.add(call.key)
+        return Reread(partial(self._compare, call, found))
+
+    def _match(self, call: NewCall) -> OriginalCall | None:
+        """Return the equal call of the exchange. Each answers once, and the one at the same place comes first."""
+        place = place_of(self._run, call.kind, call.key)
+        signature = self.signature(call)
+        matches = self._check.matches
+        matches.pop(place, None)  # an adapter asks several times about one call
+        original = self._original
+        equal = [original.calls[index] for index in original.by_signature.get(signature, ())]
+        here = original.calls[original.by_place[place]] if place in original.by_place else None
+        # Its signature has the arguments of a reviewer, or does not tell it from other calls.
+        if here is not None and here.signature[:2] == signature[:2] and (here.changes or not signature[2]):
+            equal.append(here)
+        used = {match.place for match in matches.values()}
+        left = [it for it in equal if it.place in self._past.calls and it.place not in used and it.state != "open"]
+        left.sort(key=lambda it: (it.place != place, not it.place.startswith(self._journal)))
+        if not left:
+            self._check.unmatched = signature[2]
+            return None
+        matches[place] = left[0]
+        return left[0]
+
+    def _why_not_run(self, call: NewCall, recorded: Call) -> WhyNotRun | None:
+        if not call.read_only:
+            return "safe"
+        if originals.runs_code(recorded):
+            return "code"
+        if recorded in self._past.asking:
+            return "asked"
+        is_cached = call.cache and recorded.status != "failed"
+        return "cached" if is_cached or not self._check.reads else None
+
+    def _compare(self, call: NewCall, recorded: OriginalCall, outcome: Use) -> Use:
+        """Note how a read differs. The check continues with the recorded outcome, to which the next reply belongs."""
+        check = self._check
+        comparison = Comparison(call, recorded, self._past.other_sides(recorded))
+        now = comparison.frozen(outcome, self._redactor)
+        finding = comparison.finding(now)
+        if finding == "changed" or check.read.get(call.name) is None:
+            check.read[call.name] = finding
+        if not now.changed:  # the values that it has stored exist only in the memory of this check
+            check.fresh.append(now)
+        return use_of(recorded)
+
+    def inputs(self, where: str, *, diverged: bool) -> list[dict[str, Any]]:
+        """Return the messages that were read at a place, unless the exchange of another cell starts there."""
+        original = self._original
+        indexes = original.by_signature.get(("input", journal_of(self._run), where), ())
+        is_own = any(original.calls[index].place in self._past.calls for index in indexes)
+        if not is_own:
+            return super().inputs(where, diverged=True)
+        self._check.has_reached_exchange = True
+        messages: list[Any] = [original.calls[index].value for index in indexes]
+        return [{**message, "content": codec.Encoded(message["content"])} for message in messages]
+
+    def copied_changes(self, key: str) -> dict[str, JsonValue]:
+        found = self._check.matches.get(place_of(self._run, "tool", key))
+        return super().copied_changes(key) if found is None else found.changes
+
+    def hook_result(self, length: int) -> JsonValue:
+        """A history hook may pay for a summary, and its edits start a try before any check."""
+        return self._past.hook_results.get((self._run, self._place.iteration), list(range(length)))

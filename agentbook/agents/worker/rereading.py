@@ -1,0 +1,64 @@
+"""Compares a read that is executed again with the recorded one (internals/tries.md, Reading again)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from pydantic import JsonValue
+
+from agentbook.agents.worker.originals import OriginalCall
+from agentbook.base import codec
+from agentbook.base.codec.exceptions import error_to_stored
+from agentbook.durable.calls.gate import NewCall, NewStep, Use
+from agentbook.durable.journal.records import Finding
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.journal.tool_results import error_info
+
+
+class Comparison:
+    """One read, and the equal one that is recorded.
+
+    Args:
+        other_sides: the equal reads of the same try that an effect separates from `recorded`.
+    """
+
+    def __init__(self, call: NewCall, recorded: OriginalCall, other_sides: Iterable[OriginalCall]) -> None:
+        self._is_step = isinstance(call, NewStep)
+        self._is_adapters = isinstance(call, NewStep) and call.role is not None and bool(call.role.form)
+        self._recorded = recorded
+        self._other_sides = other_sides
+
+    def frozen(self, now: Use, redactor: Redactor) -> OriginalCall:
+        """Return the read's new outcome as the journal would record it."""
+        fields = {"value": codec.encode(now.value), "printed": now.printed, "shown": list(now.shown)}
+        if now.error is not None:
+            fields["error"] = error_info(now.error).model_dump(include={"type", "message"})
+            fields["raised"] = error_to_stored(now.error) if self._is_step else None
+        identity = self._recorded.model_dump(include={"source", "place", "signature"})
+        return OriginalCall.model_validate({**identity, **redactor.value(fields), "changed": now.changed or None})
+
+    def is_same(self, now: OriginalCall) -> bool:
+        return self._is_equal(now, self._recorded)
+
+    def finding(self, now: OriginalCall) -> Finding | None:
+        """Return how an outcome differs. None if it is the recorded one, or one that a recorded effect explains."""
+        if any(self._is_equal(now, known) for known in (self._recorded, *self._other_sides)):
+            return None
+        return "fails" if self._error(now) and not self._error(self._recorded) else "changed"
+
+    def _is_equal(self, one: OriginalCall, other: OriginalCall) -> bool:
+        """Compare what a model or the user gets from two calls. Printed text is left out, as it often has timings."""
+        if (self._error(one), one.changed) != (self._error(other), other.changed):
+            return False
+        return codec.same([self._field(one, "output"), one.shown], [self._field(other, "output"), other.shown])
+
+    def _error(self, call: OriginalCall) -> JsonValue:
+        if call.error is not None:
+            return {"type": call.error.type, "message": call.error.message}
+        return self._field(call, "error") if self._is_adapters else None
+
+    def _field(self, call: OriginalCall, name: str) -> JsonValue:
+        """Read an adapter's output or error. Its payload is not compared, as it holds the model's id for the call."""
+        if self._is_adapters and isinstance(call.value, dict):
+            return call.value.get(name)
+        return call.value if name == "output" else None
