@@ -2,9 +2,9 @@
 
 Example:
     >>> from agentbook import Agent, ScriptedModel, ToolCall, tool
-    >>> @tool(read_only=True)
+    >>> @tool(read_only=True, cache=True)
     ... def search(query: str) -> list[str]:
-    ...     '''Search the orders.'''
+    ...     '''Search the carrier's website.'''
     ...     return ["Order 42 was delivered."]
     >>> model = ScriptedModel([ToolCall("search", {"query": "42"}), "It was delivered."])
     >>> agent = Agent("clerk", model=model, tools=[search])
