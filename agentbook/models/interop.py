@@ -8,6 +8,7 @@ from agentbook.models.context_window import MAX_RESULT_CHARACTERS, truncated
 from agentbook.models.messages import arguments_of
 from agentbook.models.metering import Meter
 from agentbook.models.plain_values import readable
+from agentbook.models.provider import parts_of_model
 from agentbook.models.provider_client import on_this_loop, secrets_of
 from agentbook.models.provider_messages import (
     CallSeparator,
@@ -31,6 +32,7 @@ __all__ = [
     "check_failure",
     "content_of",
     "on_this_loop",
+    "parts_of_model",
     "preview_activity",
     "readable",
     "recordable_message",

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias, TypeGuar
 from pydantic import JsonValue
 
 from agentbook.base.errors import ConfigError
+from agentbook.durable.calls.code_fingerprints import DeclaredModel
 from agentbook.durable.calls.step_identity import without_partial
 from agentbook.durable.calls.tool_call_types import ToolCall, function_name, is_async
 from agentbook.durable.journal.redaction import Redactor
@@ -87,15 +88,15 @@ def is_remote(model: object) -> TypeGuard[RemoteModel]:
     return getattr(model, "check", None) is not None and getattr(model, "secrets", None) is not None
 
 
-class FunctionModel:
+class FunctionModel(DeclaredModel):
     def __init__(self, function: ModelFunction, name: str) -> None:
         self.function = function
         self.name = name
         self.stream = function if is_generator(function) else None
 
     @property
-    def behavior(self) -> dict[str, object]:
-        return {"model": [self.name, self.function]}
+    def made_of(self) -> list[object]:
+        return [self.name, self.function]
 
     async def respond(self, request: ModelRequest) -> ModelReply:
         answer: object = self.function(request)

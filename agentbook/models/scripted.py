@@ -10,6 +10,7 @@ from contextlib import aclosing
 from typing import cast
 
 from agentbook.base.errors import ConfigError
+from agentbook.durable.calls.code_fingerprints import DeclaredModel
 from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.models.messages import ModelReply, ModelRequest
 from agentbook.models.model import Answer, as_reply, collect_reply
@@ -23,7 +24,7 @@ _ITEMS = (
 )
 
 
-class ScriptedModel:
+class ScriptedModel(DeclaredModel):
     """A model that returns predefined replies.
 
     The reply depends only on the request: a conversation with n assistant messages gets reply n, counted from 0. A
@@ -73,12 +74,12 @@ class ScriptedModel:
         return list(self._replies)
 
     @property
-    def behavior(self) -> dict[str, object]:
+    def made_of(self) -> list[object]:
         """What decides the replies. An edit of it starts a new try.
 
         :meta private:
         """
-        return {"model": [self.name, *self._replies]}
+        return [self.name, *map(_comparable, self._replies)]
 
     @property
     def requests(self) -> int:
@@ -141,6 +142,13 @@ class ScriptedModel:
 def words(text: str) -> list[str]:
     """Split a string into words with their trailing whitespace. The last item is always empty."""
     return re.findall(r"\S*\s*", text)
+
+
+def _comparable(item: Item) -> object:
+    """Return a function of the script unchanged, and any other reply as text."""
+    if isinstance(item, ModelReply):
+        return repr(item.model_dump(exclude_defaults=True))
+    return item if callable(item) else repr(item)
 
 
 def _check(number: int, item: object) -> None:

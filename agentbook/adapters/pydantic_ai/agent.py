@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, fields, is_dataclass, replace
-from pathlib import PurePath
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, cast
 from weakref import WeakValueDictionary
 
@@ -25,7 +24,7 @@ from agentbook.adapters.api import OnUnknown, Replay, SessionAgent
 from agentbook.adapters.pydantic_ai.durable import Durable
 from agentbook.adapters.pydantic_ai.messages import has_library_content, history_of, history_of_stopped, prompt_of
 from agentbook.adapters.pydantic_ai.tools import declared_tools, function_tools, metadata_of, uses_state
-from agentbook.models.interop import MAX_RESULT_CHARACTERS, content_of, readable, secrets_of, truncated
+from agentbook.models.interop import MAX_RESULT_CHARACTERS, content_of, parts_of_model, readable, secrets_of, truncated
 
 _OPTIONS = (
     "capabilities",
@@ -42,10 +41,6 @@ _OPTIONS = (
     "usage_limits",
     "user_id",
 )
-_NAMED_PARTS = ("capabilities", "deps", "model", "model_settings", "output_type", "toolsets", "usage_limits")
-"""The options that `behavior` does not list under ``options``."""
-
-_MOST_NESTED = 10
 
 
 class PydanticAgent(SessionAgent):
@@ -194,34 +189,13 @@ class PydanticAgent(SessionAgent):
         }
 
     @property
-    def behavior(self) -> dict[str, object]:
-        parts = self.made_of
-        toolsets = self._toolsets
-        capabilities = [self.agent.root_capability, *self._options.get("capabilities", ())]
-        tools = function_tools(toolsets)
-        options = {name: value for name, value in self._options.items() if name not in _NAMED_PARTS}
-        parts |= {
-            "name": None,  # the library infers one at the first run
-            "model": [parts["model"], _comparable(self._options.get("model"))],
-            "settings": self.model_settings,
-            "output": [parts["output"], _outputs(self._output_type)],
-            "deps": self._options.get("deps"),
-            "deps_factory": self._deps_factory,
-            "capabilities": list(_user_code_in(capabilities)),
-            "max_result_characters": [limit.characters for limit in self._result_limit],
-            "options": [self._prompt, self._policy, _comparable(options)],
-            "tools": [[toolset.id for toolset in toolsets], [tool.name for tool in tools]],
-            "toolsets": list(_user_code_in(toolsets)),
-        }
-        for tool in tools:
-            shown = [tool.description, str(tool.function_schema.json_schema)]
-            parts[f"tool {tool.name}"] = [tool, tool.function, *shown, tool.requires_approval, tool.metadata]
-        return parts
-
-    @property
     def tool_code(self) -> dict[str, object]:
         tools = function_tools(self.agent.toolsets)
         return {tool.name: [tool.function, tool.description, str(tool.function_schema.json_schema)] for tool in tools}
+
+    @property
+    def model_code(self) -> object:
+        return parts_of_model(self._model)
 
     @property
     def model_settings(self) -> object:
@@ -334,51 +308,6 @@ def _instructions(agent: AbstractAgent[Any, Any]) -> Iterator[object]:
             found = getattr(item, "instruction", None) or getattr(item, "function", item)
             if isinstance(found, str) or inspect.isroutine(found):
                 yield _comparable(found)
-
-
-def _user_code_in(value: object, depth: int = 0) -> Iterator[object]:
-    """Yield the options, functions, agents and user's objects in capabilities or toolsets, apart from the tools."""
-    kind = type(value)
-    package = str(getattr(value, "__module__", "builtins")).partition(".")[0]
-    held: Iterable[object] = ()
-    if kind in (list, tuple):
-        held = cast("Sequence[object]", value)
-    elif kind is dict:
-        held = cast("dict[object, object]", value).values()
-    elif isinstance(value, AbstractAgent):
-        yield PydanticAgent(cast("AbstractAgent[Any, Any]", value), name="sub-agent").behavior
-    elif isinstance(value, Model):
-        yield _comparable(cast("object", value))
-    elif package == "pydantic_ai_harness" and is_dataclass(kind):
-        options = _options_of(value)
-        yield _plain_options(kind, options)
-        held = options.values()
-    elif package == "pydantic_ai":
-        if isinstance(value, AbstractCapability) and is_dataclass(kind):
-            yield _plain_options(kind, _options_of(cast("object", value)))
-        if isinstance(value, AbstractCapability | AbstractToolset) or kind.__module__.endswith(".hooks"):
-            held = list(getattr(cast("object", value), "__dict__", {}).values())
-    elif package != "agentbook" and (
-        inspect.isroutine(value) or isinstance(value, AbstractCapability | AbstractToolset)
-    ):
-        yield value
-    if depth < _MOST_NESTED:
-        for item in held:
-            yield from _user_code_in(item, depth + 1)
-
-
-def _options_of(capability: Any) -> dict[str, object]:
-    """Return the arguments of a dataclass, without the defaults, which an upgrade may change."""
-    values = ((field, getattr(capability, field.name, field.default)) for field in fields(capability) if field.init)
-    return {field.name: value for field, value in values if value is not field.default}
-
-
-def _plain_options(kind: type, options: dict[str, object]) -> list[object]:
-    plain: list[object] = [kind.__name__]
-    for name, value in options.items():
-        items = cast("Sequence[object]", value) if isinstance(value, list | tuple) else [value]
-        plain += [[name, str(item)] for item in items if isinstance(item, str | int | float | PurePath)]
-    return plain
 
 
 def _comparable(value: object) -> object:

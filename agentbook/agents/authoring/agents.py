@@ -418,23 +418,12 @@ class Agent(BaseAgent):
         return parts
 
     @property
-    def behavior(self) -> dict[str, object]:
-        output = None if self.output is None else [self.made_of["output"], self.output.annotation]
-        return {
-            "name": self.name,
-            "model": self.model,
-            "settings": self.model_settings,
-            "instructions": self.instructions,
-            "output": output,
-            "history": self.history,
-            "max_result_characters": self.max_result_characters,
-            "tools": list(self.toolbox),
-            **{f"tool {tool.name}": tool for tool in self.tools},
-        }
-
-    @property
     def tool_code(self) -> Mapping[str, object]:
         return {tool.name: [tool, str(tool.schema)] for tool in self.tools}
+
+    @property
+    def model_code(self) -> object:
+        return self.model
 
     @property
     def model_settings(self) -> object:

@@ -158,10 +158,6 @@ class PythonTool(Tool[..., object]):
         code = [self.policy.approve, self.policy.reconcile, self.policy.compensate, self.policy.once]
         return {"name": [self.name, self.policy.replay], "description": _DESCRIPTION, "code": code}
 
-    @property
-    def behavior(self) -> dict[str, object]:
-        return {**super().behavior, "timeout": self._options.timeout}
-
 
 def _function(seconds: float | None) -> Callable[[str], Awaitable[str]]:
     async def python(code: str) -> str:

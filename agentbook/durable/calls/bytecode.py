@@ -35,14 +35,12 @@ class Compiled(NamedTuple):
         digest: of the instructions. Comments, docstrings, line numbers and file names do not change it.
         globals: the global names that it reads, sorted.
         assigned: the globals and closure variables that it assigns. `attributes` are the attributes that it assigns.
-        mentioned: the words in the annotations of nested definitions, and the names that nested classes read.
     """
 
     digest: str
     globals: list[str]
     assigned: frozenset[str]
     attributes: frozenset[str]
-    mentioned: frozenset[str]
 
 
 class _Operation(NamedTuple):
@@ -73,7 +71,6 @@ def _summary(code: CodeType) -> Compiled:
     used = arguments_of("LOAD_GLOBAL")
     assigned = arguments_of("STORE_GLOBAL", "STORE_DEREF")
     attributes = arguments_of("STORE_ATTR")
-    mentioned = arguments_of("LOAD_NAME")
     offsets = [op.offset for op in operations]  # they depend on the layout of lines, so positions replace them
     handlers = _handlers(code, offsets)
     parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
@@ -86,9 +83,6 @@ def _summary(code: CodeType) -> Compiled:
             used.update(inner.globals)
             assigned |= inner.assigned
             attributes |= inner.attributes
-            mentioned |= inner.mentioned
-        elif op.name == "ANNOTATION":
-            mentioned.update(op.argument)
         elif op.name in ("LOAD_GLOBAL", "STORE_GLOBAL", "LOAD_NAME"):
             argument = as_written(op.argument)
         elif op.is_jump:
@@ -97,7 +91,7 @@ def _summary(code: CodeType) -> Compiled:
             argument = sorted(map(ascii, cast("frozenset[object]", argument)))  # its order differs between processes
         texts.append(f"{op.name} {argument!a} {handlers.get(position)}")
     digest = hashlib.sha256("\n".join(texts).encode()).hexdigest()
-    return Compiled(digest, sorted(used), frozenset(assigned), frozenset(attributes), frozenset(mentioned))
+    return Compiled(digest, sorted(used), frozenset(assigned), frozenset(attributes))
 
 
 def _handlers(code: CodeType, offsets: list[int]) -> dict[int, int]:

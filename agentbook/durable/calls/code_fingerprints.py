@@ -43,14 +43,14 @@ class Declared:
         return {}
 
     @property
+    def model_code(self) -> object:
+        """All that decides the reply to a request: a try reuses a reply only while this has the same provenance."""
+        return self.made_of.get("model")
+
+    @property
     def model_settings(self) -> object:
         """The settings of its model. They affect its results, but not which worker may continue its runs."""
         return None
-
-    @property
-    def behavior(self) -> dict[str, object]:
-        """Everything that decides its results, by the name that users see after an edit. Limits are left out."""
-        return {**self.made_of, "settings": self.model_settings}
 
     @functools.cached_property
     def fingerprint(self) -> Fingerprint:
@@ -70,6 +70,15 @@ class Declared:
     def pin(self) -> str:
         """The code and origin digests as ``code@origin``, the form that a run's snapshot stores."""
         return f"{self.code}@{self.fingerprint.origin}"
+
+
+class DeclaredModel:
+    """One of agentbook's own models, which lists its parts for a provenance."""
+
+    @property
+    def made_of(self) -> list[object]:
+        """What decides its replies, apart from its settings: plain values, functions, other models, and lists."""
+        raise NotImplementedError
 
 
 @dataclass(slots=True)

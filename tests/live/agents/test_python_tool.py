@@ -187,7 +187,7 @@ def test_a_copy_of_the_tool_keeps_its_variables_which_are_not_part_of_its_code()
     copy = pickle.loads(pickle.dumps(declared.with_options(approve=False)))
     assert (copy.initial_values, copy.timeout, copy.approve) == ({"name": "Ada", "prices": [3]}, 5, False)
     assert "- prices: list" in copy.description
-    assert declared.behavior == python_tool(timeout=5).behavior != declared.with_options(timeout=6).behavior
+    assert declared.code == python_tool(timeout=5).code
     with pytest.raises(ConfigError, match=r"write python_tool\(\{'name': …\}\)"):
         python_tool(name="Ada")
 
