@@ -1,4 +1,4 @@
-"""The workload `tries`: an original and a try that reuses all of its calls, alternating in one book."""
+"""The workload `tries`: an original, its check, and a try that reuses its replies and effects, in one book."""
 
 from __future__ import annotations
 
@@ -40,18 +40,18 @@ def _agent(version: int) -> Agent:
     return Agent("support", model=model, tools=[look_up, refund, unused])
 
 
-def try_seconds(folder: Path, turns: Sequence[int], rounds: int) -> dict[int, tuple[list[float], list[float]]]:
-    """Return, for each number of turns, the seconds of each original and of each try. A first round warms up."""
-    seconds: dict[int, tuple[list[float], list[float]]] = {count: ([], []) for count in turns}
+def try_seconds(folder: Path, turns: Sequence[int], rounds: int) -> dict[int, dict[str, list[float]]]:
+    """Return, for each number of turns, the seconds of each original, check and try. A first round warms up."""
+    seconds: dict[int, dict[str, list[float]]] = {count: {"original": [], "check": [], "try": []} for count in turns}
     with agentbook.open(dir=folder) as book:
         for number in range(rounds + 1):
             for count, measured in seconds.items():
-                for version, values in enumerate(measured):
-                    agent = _agent(version)
+                for name, values in measured.items():
+                    agent = _agent(version=int(name == "try"))
                     started = time.perf_counter()
                     run = book.start(agent, count, cell=f"cell-{count}-{number}")
                     run.wait()
                     if number:
                         values.append(time.perf_counter() - started)
-                    assert {call.is_copied for call in run.calls()} == {bool(version)}
+                    assert {call.is_copied for call in run.calls() if call.name != "look_up"} == {name == "try"}
     return seconds

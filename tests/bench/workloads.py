@@ -323,10 +323,12 @@ def fork(folder: Path, calls: int, rounds: int) -> dict[str, Figures]:
 
 
 def tries(folder: Path, turns: Sequence[int], rounds: int) -> dict[str, Figures]:
-    """The time of a try that reuses every call, over that of its original, whose model and tools return at once."""
+    """The time of a check and of a try, over that of their original, whose model and tools return at once."""
     found: dict[str, Figures] = {}
-    for count, (originals, reused) in try_seconds(folder, turns, rounds).items():
-        found[f"tries_{count}_turns"] = Figures("s to the answer", reused, median(reused) / median(originals), "try 1")
+    for count, seconds in try_seconds(folder, turns, rounds).items():
+        for name, label in (("check", "check"), ("try", "tries")):
+            ratio = median(seconds[name]) / median(seconds["original"])
+            found[f"{label}_{count}_turns"] = Figures("s to the answer", seconds[name], ratio, "try 1")
     return found
 
 

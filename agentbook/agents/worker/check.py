@@ -47,7 +47,7 @@ from agentbook.models.messages import FINAL_ANSWER
 
 _CLEANUP_SECONDS = 1.0
 
-_KEPT_FIELDS = ("run", "what", "type", "code", "input", "initial_state", "conversation", "origin", "labels", "fork")
+_KEPT_FIELDS = ("run", "what", "type", "input", "initial_state", "conversation", "origin", "labels", "fork", "redacted")
 """What the run of a check has in common with the recorded one."""
 
 

@@ -1,0 +1,417 @@
+"""A finished cell runs its code and its reads again, pays only if something differs, and stores nothing otherwise."""
+
+import signal
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+from pydantic import BaseModel, field_validator
+from support import planned_agents
+from support.deadlines import DEADLINE
+from support.planned_agents import log, logged, planned_agent, planned_pydantic_agent
+from support.processes import environment, wait_until
+
+import agentbook
+from agentbook import (
+    Agent,
+    AgentbookWarning,
+    ConfigError,
+    FunctionAgent,
+    ModelError,
+    ProviderModel,
+    RetryPolicy,
+    ScriptedModel,
+    ToolCall,
+    tool,
+)
+from agentbook.base.ids import CELL_REQUEST, OPENING
+from agentbook.base.wrappers import wrap_foreign
+from agentbook.book.checking import check
+from agentbook.book.tries import CurrentCode
+from agentbook.jetstream.client.streams import INPUTS, JOURNAL, PAYLOADS, RUNS
+
+data: dict[str, object] = {}
+routes = pytest.mark.parametrize("agent", [planned_agent, planned_pydantic_agent], ids=["Agent", "Pydantic AI"])
+
+
+@pytest.fixture
+def book(new_book):
+    planned_agents.reset()
+    data.clear()
+    data.update(price="10", stock="3")
+    return new_book()
+
+
+def look(text: str) -> str:
+    """Look something up."""
+    log.append(f"read {text}")
+    return str(data[text])
+
+
+def sell(text: str) -> str:
+    """Sell one."""
+    log.append(f"mail {text}")
+    data["stock"] = "2"
+    return "sold"
+
+
+def start(book, what, **options):
+    log.clear()
+    return book.start(what, "go", cell="ask", **options)
+
+
+def answer(book, what, **options):
+    return start(book, what, **options).wait(DEADLINE)
+
+
+def verdict(book, run, what, message=OPENING):
+    core = book.core
+    log.clear()
+    code = CurrentCode.of(wrap_foreign(what))
+    return core.service.call(check, core, core.snapshot_of(run.id), code, message)
+
+
+def last_writes(book) -> list[int]:
+    core = book.core
+    newest = (core.service.call(core.connection.last, stream, ">") for stream in (JOURNAL, RUNS, INPUTS, PAYLOADS))
+    return [stored.seq if stored else 0 for stored in newest]
+
+
+@routes
+@pytest.mark.rule("a-cell-reads-again")
+def test_changed_data_gives_a_new_answer_and_no_read_executes_twice(book, agent):
+    clerk = agent("read stock", "read price", read=look)
+    assert answer(book, clerk) == "3; 10"
+    data["price"] = "12"
+
+    second = start(book, clerk)
+
+    assert second.wait(DEADLINE) == "3; 12"
+    assert log == ["read stock", "read price", "request"]
+    assert book.core.snapshot_of(second.id).as_try.changes == ["result read"]
+    assert [call.source for call in second.calls() if call.kind == "tool"] == [None, None]
+    assert not second.check().violations
+
+
+@routes
+@pytest.mark.rule("a-check-leaves-no-trace")
+def test_an_unchanged_cell_reads_again_and_writes_nothing(book, agent):
+    clerk = agent("read price", "mail a", "read price", read=look)
+    first = start(book, clerk)
+    first.wait(DEADLINE)
+    before = last_writes(book)
+
+    found = verdict(book, first, clerk)
+
+    assert (found.changes, found.checked.same) == ((), ("read",))
+    assert log == ["read price", "read price"]
+    assert last_writes(book) == before
+
+
+KILLED = """
+import os, signal, sys
+import agentbook
+from support.planned_agents import planned_agent
+
+def look(text: str) -> str:
+    "Look something up."
+    if os.environ.get("KILL_AT") == text:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return os.environ.get("PRICE", "10") if text == "price" else "3"
+
+with agentbook.open() as book:
+    run = book.start(planned_agent("read stock", "read price + read tax", read=look), "go", cell="ask")
+    print(run.id, run.wait())
+"""
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="it sends SIGKILL")
+@pytest.mark.rule("a-check-leaves-no-trace")
+def test_a_kill_in_any_read_of_a_check_leaves_the_recorded_run_as_it_was(book, tmp_path):
+    (tmp_path / "cell.py").write_text(KILLED)
+    variables = environment(book.settings) | {"PYTHONPATH": str(Path(planned_agents.__file__).parents[1])}
+
+    def execute(**more):
+        command = [sys.executable, "cell.py"]
+        return subprocess.run(command, cwd=tmp_path, env=variables | more, capture_output=True, text=True, check=False)
+
+    assert execute().stdout == "ask 3; 10; 3\n"
+    before = last_writes(book)
+
+    for read in ("stock", "price", "tax"):
+        assert execute(KILL_AT=read, PRICE="12").returncode == -signal.SIGKILL
+        assert last_writes(book) == before
+
+    assert execute().stdout == "ask 3; 10; 3\n"
+
+
+@routes
+@pytest.mark.rule("recovery-does-not-read-again")
+def test_unfinished_work_and_a_run_id_do_not_read_again(book, agent):
+    clerk = agent("read price", "mail a", read=look, approve=True)
+    waiting = start(book, clerk)
+    (approval,) = waiting.pending(DEADLINE)
+    data["price"] = "12"
+
+    again = start(book, clerk)
+    again.approve(approval.subject)
+
+    assert (again.id, again.wait(DEADLINE)) == ("ask", "10; sent a")
+    assert book.start(clerk, "go", run_id="ask").wait(DEADLINE) == "10; sent a"
+    assert logged("read") == []
+
+
+@routes
+def test_after_an_effect_a_changed_read_is_reported_and_used_only_by_an_update(book, agent):
+    clerk = agent("read price", "mail a", read=look)
+    answer(book, clerk)
+    data["price"] = "12"
+
+    with pytest.warns(AgentbookWarning, match="`read` now returns something else.*reread=True"):
+        assert answer(book, clerk) == "10; sent a"
+    assert log == ["read price"]
+
+    assert answer(book, clerk, reread=True) == "12; sent a"
+    assert logged("mail") == []
+    assert start(book, clerk).id == "ask--try2"
+
+
+@routes
+@pytest.mark.filterwarnings("ignore:.*keeps its recorded result")
+@pytest.mark.parametrize(("plan", "finding"), [(["read price", "mail a"], "changed"), (["read price"], "fails")])
+def test_the_try_of_an_edited_prompt_reads_again_and_marks_what_it_keeps(book, agent, plan, finding):
+    first = answer(book, agent(*plan, read=look))
+    data["price"] = "12"
+    if finding == "fails":
+        del data["price"]
+
+    edited = start(book, agent(*plan, read=look, style="kind"))
+
+    assert edited.wait(DEADLINE) == first
+    assert logged("read") == ["read price"]
+    assert edited.calls().find("read").end.record.kept == finding
+    assert not edited.check().violations
+
+
+@routes
+def test_the_try_of_an_edited_prompt_uses_changed_data(book, agent):
+    answer(book, agent("read price", read=look))
+    data["price"] = "12"
+
+    assert answer(book, agent("read price", read=look, style="kind")) == "12"
+
+
+@routes
+def test_a_result_that_the_run_has_seen_after_its_own_effect_is_not_reported(book, agent):
+    plan = ("read stock", "mail a", "read stock")
+    first = start(book, agent(*plan, read=look, mail=sell))
+    assert first.wait(DEADLINE) == "3; sold; 2"
+
+    assert verdict(book, first, agent(*plan, read=look, mail=sell)).checked.kept == {}
+    edited = start(book, agent(*plan, read=look, mail=sell, style="kind"))
+    assert edited.wait(DEADLINE) == "3; sold; 2"
+    assert [call.end.record.kept for call in edited.calls() if call.name == "read"] == [None, None]
+
+
+@routes
+def test_a_read_that_fails_now_is_reported_and_not_used(book, agent):
+    clerk = agent("read price", read=look)
+    answer(book, clerk)
+    del data["price"]
+    with pytest.warns(AgentbookWarning, match="`read` now fails"):
+        assert answer(book, clerk) == "10"
+    assert logged("request") == []
+
+
+def test_a_cached_read_that_had_failed_is_executed_again(book):
+    clerk = planned_agent("search tax", more=[tool(read_only=True, cache=True, name="search")(look)])
+    assert "KeyError" in answer(book, clerk)
+    data["tax"] = "19"
+    assert answer(book, clerk) == "19"
+    data["tax"] = "7"
+
+    assert answer(book, clerk) == "19"
+    assert log == []
+    assert answer(book, clerk, reread=True) == "7"
+    assert answer(book, planned_agent("search tax", more=clerk.tools[-1:], style="kind")) == "7"
+    assert logged("read") == []
+
+
+async def buyer(request):
+    log.append("request")
+    last = request.messages[-1]
+    if last.role == "user":
+        return ToolCall("mail", {"text": "asked"}) if last.content == "mail it" else ToolCall("look", {"text": "stock"})
+    return ToolCall("mail", {"text": "order"}) if last.output == "0" else str(last.output)
+
+
+@pytest.mark.rule("changed-data-asks-before-an-effect")
+def test_changed_data_asks_before_a_new_effect_but_a_new_message_does_not(book):
+    clerk = Agent("clerk", model=buyer, tools=[tool(read_only=True)(look), tool(replay="unsafe")(planned_agents.mail)])
+    answer(book, clerk, conversation=True)
+    data["stock"] = "0"
+
+    second = start(book, clerk, conversation=True)
+
+    (approval,) = second.pending(DEADLINE)
+    assert "no function or message was edited" in approval.prompt
+    assert logged("mail") == []
+    second.approve(approval.subject)
+    second.wait(DEADLINE)
+    second.follow_up("mail it", request_id=f"{CELL_REQUEST}new")
+    assert second.pending(DEADLINE) == []
+    assert second.wait(DEADLINE) == "sent asked"
+
+
+@routes
+def test_a_check_executes_only_the_reads_of_its_own_exchange(book, agent):
+    clerk = agent("read $", read=look)
+    run = book.start(clerk, "price", cell="ask", conversation=True)
+    for number, text in enumerate(["stock", "price"]):
+        run.follow_up(text, request_id=f"{CELL_REQUEST}{number}")
+        run.wait(DEADLINE)
+    data["stock"] = "0"
+
+    assert verdict(book, run, clerk, f"{CELL_REQUEST}0").changes == ["result read"]
+    assert log == ["read stock"]
+    for message in (OPENING, f"{CELL_REQUEST}1"):
+        assert verdict(book, run, clerk, message).checked.same == ("read",)
+        assert log == ["read price"]
+
+
+def test_the_reads_of_a_sub_agent_are_checked(book):
+    clerk = planned_agent("helper price", helper=planned_agent("read $", read=look))
+    assert answer(book, clerk) == "10"
+    assert start(book, clerk).id == "ask"
+    data["price"] = "12"
+
+    assert answer(book, clerk) == "12"
+    assert log == ["read price", "request", "request"]
+
+
+@routes
+def test_arguments_that_a_reviewer_has_edited_and_a_denial_are_no_difference(book, agent):
+    clerk = agent("mail a", "mail b", "read price", read=look, approve=True)
+    run = start(book, clerk)
+    run.approve(run.pending(DEADLINE)[0].subject, arguments={"text": "c"})
+    run.deny(run.pending(DEADLINE)[0].subject)
+    run.wait(DEADLINE)
+
+    assert verdict(book, run, clerk).checked.same == ("read",)
+    assert log == ["read price"]
+
+
+def test_a_steered_answer_is_no_difference(book):
+    clerk = planned_agent("read price", "mail a", read=look)
+    planned_agents.gates["a"] = threading.Event()
+    run = start(book, clerk)
+    wait_until(lambda: logged("mail"))
+    run.steer("enough")
+    planned_agents.gates["a"].set()
+    assert run.wait(DEADLINE) == "as you say"
+
+    assert verdict(book, run, clerk).checked.same == ("read",)
+
+
+def test_cache_is_suggested_only_after_two_differences_in_a_row(book):
+    clerk = planned_agent("read price", read=look)
+    reasons = []
+    for price in ("10", "11", "12", "12", "13"):
+        data["price"] = price
+        run = start(book, clerk)
+        run.wait(DEADLINE)
+        reasons += book.core.snapshot_of(run.id).as_try.changes
+
+    assert reasons == ["result read", "varying read", "varying read", "result read"]
+
+
+class Price(BaseModel):
+    amount: int
+
+    @field_validator("amount")
+    @classmethod
+    def with_tax(cls, amount: int) -> int:
+        return amount + data.get("tax", 0)
+
+
+def test_a_validator_runs_again_and_another_answer_costs_no_request(book):
+    model = ScriptedModel(['{"amount": 10}'])
+    clerk = Agent("clerk", model=model, output=Price)
+    answer(book, clerk)
+    data["tax"] = 2
+
+    assert start(book, clerk).wait(DEADLINE, plain=True) == {"amount": 12}
+    assert model.requests == 1
+
+
+def test_a_check_does_not_call_a_history_hook_which_may_pay_for_a_summary(book):
+    def summarize(messages):
+        log.append("summary")
+        return [agentbook.models.UserMessage(content=f"summary {len(log)}")]
+
+    clerk = Agent("clerk", model=ScriptedModel(["Done."]), history=summarize)
+    answer(book, clerk)
+
+    assert start(book, clerk).id == "ask"
+    assert log == []
+
+
+def test_the_answer_of_a_fallback_model_is_no_difference(book):
+    from pydantic_ai.messages import ModelResponse, TextPart
+    from pydantic_ai.models.function import FunctionModel
+
+    def down(messages, info):
+        log.append("request")
+        raise ModelError("overloaded", retriable=True)
+
+    fallback = FunctionModel(lambda messages, info: ModelResponse([TextPart("Done.")]), model_name="small")
+    model = ProviderModel(FunctionModel(down), fallback=[fallback], retry=RetryPolicy(max_attempts=1))
+    clerk = Agent("clerk", model=model)
+    assert answer(book, clerk) == "Done."
+
+    assert start(book, clerk).id == "ask"
+    assert log == []
+
+
+@pytest.mark.filterwarnings("ignore:No model request")
+def test_code_that_raises_is_not_checked_and_says_why(book):
+    clerk = FunctionAgent(lambda message: data["price"], name="clerk")
+    answer(book, clerk)
+    del data["price"]
+
+    with pytest.warns(AgentbookWarning, match="Not checked, because .*KeyError: 'price'"):
+        assert answer(book, clerk) == "10"
+
+
+@pytest.mark.filterwarnings("ignore:No model request")
+def test_a_check_starts_no_other_run(book):
+    inner = planned_agent()
+    clerk = FunctionAgent(lambda message: book.start(inner, message).wait(DEADLINE), name="outer")
+    answer(book, clerk)
+
+    with pytest.warns(AgentbookWarning, match="cannot start or enter another run"):
+        assert answer(book, clerk) == "no calls for go"
+    assert log == []
+
+
+def test_what_a_read_prints_appears_once(book, capsys):
+    def loud(text: str) -> str:
+        """Look something up."""
+        print("looking")
+        return look(text)
+
+    clerk = planned_agent("read price", read=loud)
+    answer(book, clerk)
+    data["price"] = "12"
+    capsys.readouterr()
+
+    answer(book, clerk)
+
+    assert capsys.readouterr().out == "looking\n"
+
+
+def test_reread_needs_a_cell(book):
+    with pytest.raises(ConfigError, match="reread=True needs cell="):
+        book.start(planned_agent(), "go", run_id="ask", reread=True)
