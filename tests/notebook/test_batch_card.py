@@ -104,7 +104,7 @@ def test_after_an_edit_the_card_puts_the_changed_cases_first_also_when_nothing_r
         cell = kernel.execute("report")
         lines = cell.displays[-1]["data"]["text/plain"].splitlines()
         assert lines[0] == "guesses · 4 cases · try 2 of 2 · 3 passed (was 1) · 1 failed"
-        assert lines[1] == f"{why} the model changed."
+        assert lines[1] == f"{why} the variable `wrong` changed."
         assert [line.split()[0] for line in lines[-4:]] == ["c", "a", "b", "d"]
         assert "[-yes-] {+no+}" in lines[-4]
         assert ("now fails" in lines[-4], "now passes" in lines[-3], "new" in lines[-1]) == (True, True, True)

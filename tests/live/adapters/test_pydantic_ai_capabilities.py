@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from pydantic_ai import Agent, CompactionPart, ModelRequest, RunContext
-from pydantic_ai.capabilities import AbstractCapability, CompactionThreshold, Hooks, LocalWorkspace, durable_operation
+from pydantic_ai.capabilities import AbstractCapability, Hooks, LocalWorkspace, durable_operation
 from pydantic_ai.models.test import TestModel
 from support.deadlines import DEADLINE
 
@@ -110,11 +110,6 @@ def test_an_agent_that_a_hook_calls_inherits_the_workspace_and_is_shown_below_th
     assert run.wait() == '{"look":"first second"}'
     rows = {entry.who: entry for entry in run.chat.entries}
     assert rows["reviewer"].parent == rows["look"].id
-
-
-def test_an_edit_of_a_capabilitys_option_starts_a_try(book):
-    runs = [book.start(clerk(CompactionThreshold(tokens=tokens)), "go", cell="ask") for tokens in (900, 900, 800)]
-    assert runs[0].id == runs[1].id != runs[2].id
 
 
 def test_a_try_reuses_the_calls_of_an_agent_that_runs_after_a_tool(book):

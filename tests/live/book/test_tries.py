@@ -26,7 +26,7 @@ from agentbook.book.starting import Starter
 from agentbook.durable.runs import storage
 from agentbook.testing import assert_replays
 
-REPLIES = ["old"]
+REPLY = "old"
 
 
 @pytest.fixture
@@ -77,13 +77,13 @@ def test_a_fixed_read_runs_again_and_only_the_request_after_it_is_paid_for(book,
     assert not fixed.check().violations
 
 
-def test_an_edit_of_the_data_of_a_scripted_model_is_not_answered_with_its_old_reply(book, monkeypatch):
+def test_an_edit_of_a_constant_of_a_function_model_is_not_answered_with_its_old_reply(book, monkeypatch):
     async def scripted(request):
-        return REPLIES[0]
+        return REPLY
 
     clerk = agentbook.Agent("clerk", model=scripted)
     assert answer(book, clerk) == "old"
-    monkeypatch.setitem(globals(), "REPLIES", ["new"])
+    monkeypatch.setitem(globals(), "REPLY", "new")
 
     assert answer(book, clerk) == "new"
 

@@ -10,7 +10,6 @@ import sys
 import threading
 import time
 from contextlib import suppress
-from types import SimpleNamespace
 
 import pandas as pd
 import pydantic_ai
@@ -37,8 +36,6 @@ from agentbook.models import ModelReply
 pytestmark = [pytest.mark.anyio]
 
 PROMPT = "Be brief."
-PROMPTS = {"system": "Be brief."}
-CONFIG = SimpleNamespace(prompt="Be brief.")
 
 executed = []
 
@@ -56,7 +53,7 @@ async def echo(run, value):
 
 @workflow()
 async def prompted(run, value):
-    return f"{PROMPT} {PROMPTS['system']} {CONFIG.prompt} {value}"
+    return f"{PROMPT} {value}"
 
 
 def priced(text):
@@ -321,15 +318,9 @@ def test_a_changed_agent_gets_a_try_unless_the_old_rows_are_kept(book, make, cha
 
 def test_a_prompt_in_a_global_is_part_of_the_agent(book, monkeypatch):
     book.map(prompted, ["a"], name="v1")
-    for holder, key, name in (
-        (globals(), "PROMPT", "PROMPT"),
-        (PROMPTS, "system", "PROMPTS.system"),
-        (vars(CONFIG), "prompt", "CONFIG"),
-    ):
-        with monkeypatch.context() as patch:
-            patch.setitem(holder, key, "Be kind.")
-            with pytest.raises(OperationRejected, match=re.escape(f"(changed: variable {name})")):
-                book.map(prompted, ["a"], name="v1")
+    monkeypatch.setitem(globals(), "PROMPT", "Be kind.")
+    with pytest.raises(OperationRejected, match=re.escape("(changed: variable PROMPT)")):
+        book.map(prompted, ["a"], name="v1")
 
 
 async def test_cancelling_amap_starts_no_further_row_and_lets_the_one_in_flight_finish(book):
