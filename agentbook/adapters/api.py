@@ -38,6 +38,7 @@ from agentbook.adapters.session.approvals import SessionApprovals
 from agentbook.adapters.session.invocation import Invocation
 from agentbook.adapters.session.recording import SessionRecording
 from agentbook.adapters.session.requests import ModelRequests
+from agentbook.adapters.session.rereads import Rereads, in_interactive_cell
 from agentbook.adapters.session.state import SessionState
 from agentbook.adapters.session.steps import SessionSteps, Work
 from agentbook.adapters.session.tools import SessionTools
@@ -153,6 +154,7 @@ __all__ = [
     "failure_in",
     "first_difference",
     "hide_servers",
+    "in_interactive_cell",
     "is_recording",
     "is_replayed_code",
     "is_replaying",
@@ -204,6 +206,7 @@ class AgentSession:
         agent: the agent's name in the journal.
         shares_run: True if the agent is one part of a workflow or of a `Book.run` block.
         redactor: holds the secrets that the session has learned. They affect no other session, and no other run.
+        rereads: runs its recorded reads again.
         waits: its waits for the user, which an interrupt can end.
     """
 
@@ -239,6 +242,7 @@ class AgentSession:
         self._state = SessionState(self._steps, state, follows_edits=self._follows_edits)
         self._approvals = SessionApprovals(self._steps, self._requests, self._state)
         self._tools = SessionTools(self._steps, self._recording)
+        self.rereads = Rereads(self._steps, self._tools)
 
     @staticmethod
     def location(run_id: str | None = None) -> str | None:

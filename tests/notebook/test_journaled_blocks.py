@@ -124,3 +124,19 @@ def test_without_the_extension_the_card_is_static(kernel, run):
     cell = kernel.execute(block(run, "tea"))
     kernel.execute("%load_ext agentbook")
     assert ["TEA" in shown["data"]["text/html"] for shown in cell.displays] == [True]
+
+
+@pytest.mark.rule("a-finished-block-reads-again")
+def test_a_finished_block_reads_again_unless_a_program_executes_the_notebook(kernel, run):
+    kernel.execute(
+        "def price(): return prices[0]\ndef search(): return prices[0]\nfrom agentbook import journaled_tools\n"
+        "price, search = journaled_tools([price, search], read_only=['price', 'search'], cache=['search'])"
+    )
+
+    def output(price, *, allow_stdin):
+        code = f"prices = ['{price}']\nwith journaled({run!r}): print(ask(price() + search()))"
+        return kernel.begin(code, allow_stdin=allow_stdin).wait().text
+
+    assert output("a", allow_stdin=True).startswith("AA\n")
+    assert output("b", allow_stdin=False).startswith("AA\n")
+    assert re.match(r"BA\n.*not read again: search", output("b", allow_stdin=True))

@@ -104,6 +104,11 @@ def _live_rules() -> list[ToolRule]:
     return [rule for rule in rules if rule is not None]
 
 
+def may_write(tool: str) -> bool:
+    """Return True if a wrapped tool of this name is not declared read-only."""
+    return any(rule.name == tool and not rule.policy.read_only for rule in _live_rules())
+
+
 def journaled_names() -> set[str]:
     """Return the names of the tools whose wrappers still exist. Running a tool's ``def`` again drops its wrapper."""
     return {rule.name for rule in _live_rules()}

@@ -142,9 +142,9 @@ class SessionState:
     def is_outdated(self, call: AdapterCall) -> bool:
         """Return True if the next step of a safe call has an outcome from another state, so the call must run again."""
         may_run_again = call.policy.state and call.policy.replay == "safe"
-        return may_run_again and self._is_of_other_state(self._names.peek_call(call))
+        return may_run_again and self.is_of_other_state(self._names.peek_call(call))
 
-    def _is_of_other_state(self, name: str) -> bool:
+    def is_of_other_state(self, name: str) -> bool:
         step = self._run.facts.steps.get(name)
         outcome = None if step is None else step.value or step.error
         if outcome is None or outcome.seq <= self._starts_at or self._values is None:
@@ -156,7 +156,7 @@ class SessionState:
         step = self._run.facts.steps.get(name)
         if step is None or step.value is None or step.value.seq <= self._starts_at:
             return
-        if call.policy.replay == "unsafe" and self._is_of_other_state(name):
+        if call.policy.replay == "unsafe" and self.is_of_other_state(name):
             warn(
                 f"{name} of run {self._run.id} is not repeated, although the variables or files have changed. Its "
                 "result and its changes come from the old ones. To make the call again, use another run id."

@@ -21,6 +21,7 @@ from agentbook.adapters.calls import (
 from agentbook.adapters.session.recording import SessionRecording
 from agentbook.adapters.session.steps import SessionSteps, Work
 from agentbook.agents.worker.copying import reviewer_note
+from agentbook.agents.worker.event_loops import enter_run, within_run
 from agentbook.base import codec
 from agentbook.base.errors import (
     JournalError,
@@ -35,6 +36,7 @@ from agentbook.durable.calls.call_state import StateScope
 from agentbook.durable.calls.named import step_functions
 from agentbook.durable.calls.provenance import Provenance
 from agentbook.durable.calls.reconcilers import fence_argument
+from agentbook.durable.calls.replay.code_tasks import active_task
 from agentbook.durable.calls.scopes import CallScope
 from agentbook.durable.calls.step_roles import WithRole
 from agentbook.durable.journal.approval_requests import (
@@ -73,6 +75,19 @@ class SessionTools:
     ) -> AdapterResult:
         """Return the result of a call that needs no further approval. `name` is the full name of its step."""
         return await self._recording.tool(name, call, partial(self._call, name, call, work, made_by, permission))
+
+    async def call_unrecorded(self, name: str, call: AdapterCall, work: Work[AdapterResult]) -> object:
+        """Run a read as the function of step `name`, and return the value that the step would record."""
+        function = on_loop(self._steps.loop, partial(self._call_tool, name, call, work, self._steps.loop))
+
+        async def as_step() -> object:
+            # As in a step, so that an agent in the tool records nothing either.
+            if within_run() is None:  # the run has ended
+                enter_run("", self._run.id, None)
+            active_task.set(None)
+            return await function()
+
+        return await self._steps.on_run_loop(as_step)
 
     async def _call(
         self,

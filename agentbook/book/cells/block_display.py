@@ -27,12 +27,14 @@ class RequestCounts:
     Attributes:
         replayed: the recorded usage of each replayed request.
         difference: the first field in which a sent request differs from the one that it has replaced.
+        unchecked: the tools whose recorded results were used, although the tools did not run again.
         is_shown: True if a cell will show these counts.
     """
 
     sent: int = 0
     replayed: list[Usage] = field(default_factory=list[Usage])
     difference: str = ""
+    unchecked: set[str] = field(default_factory=set[str])
     is_shown: bool = False
 
 
@@ -99,6 +101,9 @@ def _summary(blocks: list[RequestCounts], hidden: int) -> str:
         parts.append(f"{plural(tokens, 'token')} saved")
     if hidden:
         parts.append(f"{plural(hidden, 'more run')} in book.runs()")
+    unchecked = sorted({tool for block in blocks for tool in block.unchecked})
+    if unchecked:
+        parts.append(f"not read again: {', '.join(unchecked)}")
     differences = [block.difference for block in blocks if block.difference]
     if differences:
         parts.append(f"first difference in {differences[0]}")

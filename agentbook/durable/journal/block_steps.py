@@ -26,6 +26,9 @@ ANSWER = "answer#"
 TRY = "try#"
 """The prefix of the steps that list what a try has replayed. The first one of each try also holds its prompt."""
 
+CHANGED = "changed#"
+"""The prefix of the step that says that a changed read has been used since the answer with that number."""
+
 _REQUEST = re.compile(r"(?P<first_try>(?P<scope>(.*/)?)model-(?P<turn>\d+)(r\d+)?)(·\d+)?")
 _LEFT_BY_CALLER = "RequestLeft"
 

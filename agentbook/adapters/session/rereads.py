@@ -1,0 +1,132 @@
+"""Run a finished invocation's read-only tools again, outside the journal (internals/any-library.md, Reading again)."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import NamedTuple
+
+from agentbook.adapters import as_steps
+from agentbook.adapters.calls import AdapterCall, AdapterResult, digest
+from agentbook.adapters.session.steps import SessionSteps, Work
+from agentbook.adapters.session.tools import SessionTools
+from agentbook.agents.worker.event_loops import within_run
+from agentbook.base import codec
+from agentbook.base.errors import NotStarted
+from agentbook.base.optional_libraries import ipython_shell
+from agentbook.book.runtime.marimo_cells import marimo_mode
+from agentbook.book.runtime.notebook_origin import visitor
+from agentbook.book.waiting.enclosing_runs import enclosing_run
+from agentbook.book.waiting.front_end import KernelCell, front_end_of_caller
+from agentbook.durable.calls.rereads import Finding, why_kept
+from agentbook.durable.journal.error_locations import warn
+from agentbook.durable.journal.tool_results import error_info
+from agentbook.models.model import is_replaying
+
+
+def in_interactive_cell() -> bool:
+    """Return True if the caller is a cell that a user has run while editing, and is not part of another run."""
+    if within_run() is not None or enclosing_run() is not None or visitor():
+        return False
+    front_end = front_end_of_caller()
+    if isinstance(front_end, KernelCell):
+        return front_end.is_running and not front_end.is_unattended
+    return marimo_mode() == "edit" or (ipython_shell() is not None and front_end.can_prompt)
+
+
+class Reread(NamedTuple):
+    """A read that has run again. `recorded` and `fresh` are digests, and `work` repeats the fresh outcome."""
+
+    tool: str
+    arguments: str
+    seq: int
+    recorded: str
+    fresh: str
+    finding: Finding | None
+    work: Work[AdapterResult]
+
+
+class Rereads:
+    """Compares reads with their recorded outcomes, and reports those whose recorded outcome is used nevertheless.
+
+    Attributes:
+        is_interactive: the caller is an interactive cell, so reads without ``cache=True`` run again.
+        is_forced: the caller has passed ``reread=True``, so all reads run again.
+    """
+
+    def __init__(self, steps: SessionSteps, tools: SessionTools) -> None:
+        self.is_interactive = False
+        self.is_forced = False
+        self._steps = steps
+        self._tools = tools
+        self._effects: list[int] = []
+        self._kept: list[Reread] = []
+
+    @property
+    def is_wanted(self) -> bool:
+        is_copied = is_replaying() or self._steps.run.journal.services.fork is not None
+        return (self.is_interactive or self.is_forced) and not is_copied
+
+    async def run(self, call: AdapterCall, work: Work[AdapterResult]) -> Reread | None:
+        """Run a recorded read again without recording it. Return None for a call that keeps its outcome unchecked."""
+        name = self._steps.names.peek_call(call)
+        step = self._steps.run.facts.steps.get(name)
+        if step is None:
+            return None
+        if not call.policy.read_only:
+            self._effects.append(step.first_record.seq)
+            return None
+        if call.policy.state or (call.policy.cache and not self.is_forced):
+            return None
+        if step.value is not None:
+            recorded = codec.digest(step.value.value)
+            has_failed = as_steps.loaded_result(codec.decode(step.value.value)).error is not None
+        elif step.error is not None:
+            recorded = codec.digest([step.error.error.type, step.error.error.message])
+            has_failed = True
+        else:
+            return None
+
+        try:
+            stored = await self._tools.call_unrecorded(name, call, work)
+            fresh = codec.digest(self._steps.redactor.value(codec.encode(stored)))
+            result = as_steps.loaded_result(stored)
+            fails = result.error is not None
+            repeat = partial(asyncio.sleep, 0, result)
+        except NotStarted:
+            raise
+        except Exception as error:  # noqa: BLE001 - user code. It is reported, or raised by `repeat`
+            info = error_info(error)
+            fresh = codec.digest([info.type, self._steps.redactor.text(info.message)])
+            fails = True
+            repeat = partial(_raise, error)
+        finding = None
+        if fresh != recorded:
+            finding = "fails" if fails and not has_failed else "changed"
+        return Reread(call.name, digest(call.input), step.first_record.seq, recorded, fresh, finding, repeat)
+
+    def keep(self, read: Reread) -> None:
+        """Note that the loop receives the recorded outcome of a read."""
+        self._kept.append(read)
+
+    def report(self, advice: str) -> None:
+        """Warn once about each tool whose kept read differs now. `advice` says how to get a new answer."""
+        stale = {read.tool: read.finding for read in self._kept if read.finding and not self._is_explained(read)}
+        for tool, finding in stale.items():
+            if finding == "changed" and not self._effects:
+                warn(f"`{tool}` now returns something else, but run {self._steps.run.id} has ended. {advice}")
+            else:
+                warn(f"{why_kept(tool, finding)} {advice}")
+
+    def _is_explained(self, read: Reread) -> bool:
+        """Return True if an equal call has recorded the fresh result on the other side of an effect."""
+        for other in self._kept:
+            is_equal = (other.tool, other.arguments, other.recorded) == (read.tool, read.arguments, read.fresh)
+            first, last = sorted([read.seq, other.seq])
+            if is_equal and any(first < effect < last for effect in self._effects):
+                return True
+        return False
+
+
+async def _raise(error: Exception) -> AdapterResult:
+    raise error
