@@ -111,7 +111,9 @@ class Rereads:
 
     def report(self, advice: str) -> None:
         """Warn once about each tool whose kept read differs now. `advice` says how to get a new answer."""
-        stale = {read.tool: read.finding for read in self._kept if read.finding and not self._is_explained(read)}
+        stale: dict[str, Finding] = {
+            read.tool: read.finding for read in self._kept if read.finding and not self._is_explained(read)
+        }
         for tool, finding in stale.items():
             if finding == "changed" and not self._effects:
                 warn(f"`{tool}` now returns something else, but run {self._steps.run.id} has ended. {advice}")
