@@ -64,7 +64,7 @@ from agentbook.agents.worker.forks import ForkInterceptor, detached_context, ref
 from agentbook.agents.worker.turn import Turn
 from agentbook.base import codec
 from agentbook.base.codec.schemas import FOR_STAFF, validation_error
-from agentbook.base.credentials import CredentialFinder, hide_servers
+from agentbook.base.credentials import CredentialFinder, hide_servers, server_address
 from agentbook.base.differences import Difference, first_difference
 from agentbook.base.errors import (
     CancelSignal,
@@ -168,6 +168,7 @@ __all__ = [
     "register_wrapper",
     "remember_user_line",
     "schema_of",
+    "server_address",
     "stream_proxy",
     "typed_by_function",
     "typed_by_schema",

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import base64
 import functools
+import hashlib
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, cast
-from urllib.parse import unquote, unquote_plus
+from urllib.parse import unquote, unquote_plus, urlsplit
 
 _CREDENTIAL = re.compile(
     r"(^|_)([a-z]*api_?key|authorization|auth|credentials?|cookie|pass(word|wd|phrase)|pwd|secret|connection_string"
@@ -251,6 +252,18 @@ class CredentialFinder:
             # The name is shown wherever the secret was, and a stranger may have chosen it.
             is_showable = _LABEL.fullmatch(name) and value not in name
             self.secrets.setdefault(value, name if is_showable else "credential")
+
+
+def server_address(url: str) -> str:
+    """Return the part of a base URL that identifies a server and may be stored: no user, password or query.
+
+    Gateways route by path, but a path may also hold a key. So any path but an API version is replaced by its digest.
+    """
+    parts = urlsplit(url)
+    path = parts.path.rstrip("/")
+    if not re.fullmatch(r"(/v\d(alpha|beta)?)?", path):
+        path = f"/…{hashlib.sha256(path.encode()).hexdigest()[:8]}"
+    return parts.netloc.rpartition("@")[2].lower() + path
 
 
 def hide_servers(value: Any) -> bool:

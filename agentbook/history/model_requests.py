@@ -29,6 +29,7 @@ class Request(ModelRequest):
 
     Attributes:
         model: The name of the model that received the request.
+        server: The host and port to which it was sent, if known. A path other than an API version appears as a digest.
         settings: The model's settings, such as ``temperature``.
         declared_tools: The tools as an `Agent` declared them. `tools` has their schemas in the provider's dialect.
         body: If your own code made the request in a client library's format, that request unchanged. The other
@@ -43,6 +44,7 @@ class Request(ModelRequest):
     """
 
     model: str = ""
+    server: str = ""
     settings: dict[str, JsonValue] = Field(default_factory=dict[str, JsonValue])
     declared_tools: list[ToolSpec] = Field(default_factory=list[ToolSpec])
     body: dict[str, JsonValue] | None = None
@@ -54,8 +56,10 @@ class Request(ModelRequest):
         return self._text(None)
 
     def sections(self) -> Iterator[tuple[str, str]]:
-        """Yield a label and the unescaped text for the model, the settings, the instructions, each tool and message."""
+        """Yield a label and the unescaped text for the model, server, settings, instructions, each tool and message."""
         yield "model", self.model
+        if self.server:
+            yield "server", self.server
         if self.settings:
             yield "settings", ", ".join(f"{name}={_json(value)}" for name, value in self.settings.items())
         if self.system:

@@ -1,4 +1,4 @@
-"""The providers' API keys in the environment, and their redaction."""
+"""The providers' API keys and addresses in the environment, and the redaction of the keys."""
 
 from __future__ import annotations
 
@@ -17,6 +17,10 @@ MIN_KEY_LENGTH = 16
 def keys() -> dict[str, str]:
     found = {name: bare(os.environ.get(name, "")) for name in os.environ if name.endswith(_ENDINGS)}
     return {name: text for name, text in found.items() if len(text) >= MIN_KEY_LENGTH}
+
+
+def addresses() -> dict[str, str]:
+    return {name: os.environ[name] for name in os.environ if name.endswith(("_BASE_URL", "_ENDPOINT"))}
 
 
 def bare(key: str) -> str:

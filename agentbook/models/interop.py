@@ -9,7 +9,7 @@ from agentbook.models.messages import arguments_of
 from agentbook.models.metering import Meter
 from agentbook.models.plain_values import readable
 from agentbook.models.provider import parts_of_model
-from agentbook.models.provider_client import on_this_loop, secrets_of
+from agentbook.models.provider_client import keyless_model, on_this_loop, secrets_of
 from agentbook.models.provider_messages import (
     CallSeparator,
     check_complete,
@@ -31,6 +31,7 @@ __all__ = [
     "check_complete",
     "check_failure",
     "content_of",
+    "keyless_model",
     "on_this_loop",
     "parts_of_model",
     "preview_activity",

@@ -16,7 +16,8 @@ class RequestSummary(TypedDict):
     """What is recorded of a request before it is sent.
 
     Attributes:
-        key: the digest of its method, path, query and redacted body. It alone decides whether a request is replayed.
+        key: the digest of its method, path, query and redacted body. Only a request with this key is replayed.
+        server: the address to which it was first sent.
         answers: the turn whose tool calls it answers.
         conversation: its `WireRequest.conversation`.
         length: the number of items in its history; 0 for a request that is no conversation, such as an upload.
@@ -26,6 +27,7 @@ class RequestSummary(TypedDict):
     """
 
     key: str
+    server: str
     answers: int | None
     conversation: str
     length: int
@@ -135,10 +137,9 @@ class LoopTurns:
                 return number
         return max(self.by_number, default=0) + 1
 
-    def equal_to(self, key: str) -> LoopTurn | None:
-        """Return the first equal request that has no reply in this execution, so that a retry stays in its turn."""
-        equal = self._by_key.get(key, ())
-        return next((turn for turn in equal if turn.state == "failed" or not turn.is_requested), None)
+    def equal_to(self, key: str) -> list[LoopTurn]:
+        """Return the equal requests that have no reply in this execution, so that a retry stays in its turn."""
+        return [turn for turn in self._by_key.get(key, ()) if turn.state == "failed" or not turn.is_requested]
 
     @property
     def replied(self) -> list[LoopTurn]:

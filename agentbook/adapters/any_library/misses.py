@@ -18,7 +18,7 @@ Path = tuple[str | int, ...]
 Place = tuple[int | None, bool]
 
 _DIGESTS = "$digests"
-"""The last field of a compared request. It differs alone if the difference is in nothing that `Call.request` has."""
+"""A late field of a compared request. It differs first if the difference is in nothing that `Call.request` has."""
 
 
 class Misses:
@@ -85,7 +85,7 @@ def _compared(summary: RequestSummary, parts: list[Any]) -> Json:
         options, tools, *messages = parts
         fields |= {"$instructions": options["system"], "$messages": messages, "tools": tools, **options["settings"]}
         fields.pop("digest", None)  # of an `OpaqueRequest`
-    return {**fields, _DIGESTS: summary["fields"]}
+    return {**fields, _DIGESTS: summary["fields"], "server": summary["server"]}
 
 
 def _path_as_sent(difference: Difference, request: WireRequest) -> Path:

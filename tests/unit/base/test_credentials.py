@@ -5,7 +5,7 @@ import copy
 
 import pytest
 
-from agentbook.base.credentials import CredentialFinder, hide_servers
+from agentbook.base.credentials import CredentialFinder, hide_servers, server_address
 
 KEY = "search0123456789abcdefKEY"
 OTHER = "rotated9876543210fedcbaKEY"
@@ -104,3 +104,10 @@ def test_the_url_of_an_mcp_server_is_a_secret_if_it_has_room_for_a_key(url, secr
 
 def test_the_arguments_of_a_call_are_no_mcp_server():
     assert not hide_servers({"output": [{"type": "tool_use", "input": {"type": "mcp", "url": "https://x.example"}}]})
+
+
+def test_a_servers_address_has_no_secret_and_tells_paths_apart():
+    assert server_address("https://ada:hunter2@Models.example:8443/v1/?key=hunter2#x") == "models.example:8443/v1"
+    first, second = (server_address(f"https://gateway.example/v1/{key}/openai") for key in ("hunter2", "hunter3"))
+    assert first != second
+    assert "hunter" not in first
