@@ -172,3 +172,19 @@ def test_the_users_own_resolver_needs_no_key_in_the_environment(book, servers, m
     resolver = ResolveModelId(lambda *_: TestModel(custom_output_text="own"))
     agent = pydantic_ai.Agent("anthropic:claude-sonnet-5-5", name="clerk", capabilities=[Durable(), resolver])
     assert book.start(agent, "Who?").wait() == "own"
+
+
+@pytest.mark.rule("server-identifies-request")
+def test_a_block_that_reads_again_asks_the_new_server_once(servers, caplog):
+    base, tuned = servers
+    with pytest.raises(requests.ConnectionError), journaled("r"):
+        ask("http://127.0.0.1:1")
+    with journaled("r"):
+        ask(base.url)
+    for server, answer in [(base, "base"), (tuned, "tuned"), (tuned, "tuned")]:
+        with journaled("r", reread=True):
+            assert ask(server.url) == answer
+    assert "differs from the recorded one in server" in caplog.text
+    with journaled("r"):
+        assert ask("http://127.0.0.1:2") == "tuned"
+    assert len(base.asked) == len(tuned.asked) == 1
