@@ -139,6 +139,7 @@ def mcp_tools(
     only: Collection[str] | None = None,
     replay: Replay | Mapping[str, Replay] | None = None,
     approve: bool | Collection[str] = False,
+    cache: bool | Collection[str] = False,
     once: Mapping[str, Once] | None = None,
     prefix: str = "",
     timeout: float | None = None,
@@ -161,6 +162,7 @@ def mcp_tools(
         only: The names of the tools to include. Defaults to all.
         replay: Overrides the server's annotations, for all tools or per tool name.
         approve: True to require human approval for every call, or the names of the tools that require it.
+        cache: The names of the read-only tools whose results a cell keeps instead of reading again, or True for all.
         once: By tool name, its effect key, as for `agentbook.tool`. Such a tool is unsafe, however it is marked.
         prefix: A prefix for the tool names, to avoid collisions between servers.
         timeout: The time limit per call in seconds, or None for no limit.
@@ -189,6 +191,8 @@ def mcp_tools(
     if not isinstance(cast("object", once), Mapping | None):
         raise ConfigError(f"Invalid once={once!r:.80}: expected keys by tool name, as in {{'pay': 'pay:{{order}}'}}.")
     keys = once or {}
+    if isinstance(cache, str) or not isinstance(cast("object", cache), bool | Collection):
+        raise ConfigError(f"Invalid cache={cache!r:.80}: expected True, False or tool names, as in ['search'].")
 
     command: tuple[str, ...] = ()
     url = ""
@@ -216,7 +220,8 @@ def mcp_tools(
     names = {listed.name for listed in found}
     by_name: Mapping[str, Replay] = replay if isinstance(replay, Mapping) else {}
     need_approval: set[str] = set() if isinstance(approve, bool) else set(approve)
-    unknown = sorted({*(only or ()), *by_name, *need_approval, *keys} - names)
+    cached: set[str] = set() if isinstance(cache, bool) else set(cache)
+    unknown = sorted({*(only or ()), *by_name, *need_approval, *cached, *keys} - names)
     if unknown:
         raise ConfigError(
             f"Unknown tool {', '.join(unknown)}: {where.name} has {', '.join(sorted(names)) or 'no tools'}."
@@ -229,9 +234,16 @@ def mcp_tools(
         key = keys.get(remote_tool.name)
         default = _default_replay(remote_tool) if key is None else "unsafe"
         declared = replay if isinstance(replay, str) else by_name.get(remote_tool.name) or default
+        read_only = declared == _default_replay(remote_tool) == "safe"
+        if remote_tool.name in cached and not read_only:
+            raise ConfigError(
+                f"Cannot cache {remote_tool.name}: it is declared unsafe, or {where.name} does not mark it as "
+                "read-only. Remove it from cache=. A cell keeps the results of such a tool anyway."
+            )
         policy = TOOL.defaults._replace(
             replay=declared,
-            read_only=declared == _default_replay(remote_tool) == "safe",
+            read_only=read_only,
+            cache=remote_tool.name in cached or (cache is True and read_only),
             approve=approve is True or remote_tool.name in need_approval,
             timeout=timeout,
             once=key,

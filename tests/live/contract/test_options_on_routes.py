@@ -5,6 +5,7 @@ and asserts its effect. `APPLIES` is the table.
 """
 
 import asyncio
+import copy
 import itertools
 import os
 from contextlib import ExitStack
@@ -14,6 +15,7 @@ import pydantic_ai
 import pytest
 from mcp.server.mcpserver import MCPServer
 from mcp.server.mcpserver.exceptions import ToolError as McpToolError
+from mcp.types import ToolAnnotations
 from pydantic_ai.models.function import FunctionModel
 from support.deadlines import NEVER
 from support.gateways import serving
@@ -37,11 +39,14 @@ from agentbook import (
     journaled,
     journaled_tools,
     mcp_tools,
+    python_tool,
     sub_agent,
     tool,
     workflow,
 )
+from agentbook.adapters.api import ToolPolicy
 from agentbook.durable.calls.call_policy import OPTIONS
+from agentbook.durable.calls.gate import Use
 from agentbook.durable.journal.records import TERMINAL
 from agentbook.durable.runs.storage import note_remote_agent
 from agentbook.testing import audit
@@ -102,9 +107,16 @@ class Shop(ExitStack):
 
     @cached_property
     def mcp_url(self):
+        return self._serve_mcp(None)
+
+    @cached_property
+    def read_only_mcp_url(self):
+        return self._serve_mcp(ToolAnnotations(read_only_hint=True))
+
+    def _serve_mcp(self, annotations):
         server = MCPServer("bank", log_level="CRITICAL")
 
-        @server.tool()
+        @server.tool(annotations=annotations)
         async def pay(order: int) -> str:
             try:
                 return await self.banks[order].pay(order)
@@ -216,10 +228,10 @@ def as_saga_step(bank, options):
     return in_workflow(bank, lambda _, saga: saga.do("pay", pay, bank.order))
 
 
-def with_pydantic_ai(bank, pay):
+def with_pydantic_ai(bank, pay, call=None):
     async def reply(messages, _):
         if len(messages) == 1:
-            return pydantic_ai.ModelResponse([pydantic_ai.ToolCallPart("pay", {"order": bank.order})])
+            return pydantic_ai.ModelResponse([call or pydantic_ai.ToolCallPart("pay", {"order": bank.order})])
         return pydantic_ai.ModelResponse([pydantic_ai.TextPart("Done.")])
 
     agent = pydantic_ai.Agent(FunctionModel(reply), name=bank.name(), tools=[pay])
@@ -250,8 +262,9 @@ def in_block(bank, pay):
 
 
 def on_journaled_tools(bank, options):
-    ((option, value),) = options.items()
+    option, value = min(options.items())
     by_name = {
+        "cache": {"cache": ["pay"], "read_only": ["pay"]},
         "replay": {"safe": ["pay"]},
         "read_only": {"read_only": ["pay"]},
         "approve": {"approve": ["pay"]},
@@ -269,7 +282,8 @@ def of_journaled_tools(bank, options):
 def on_mcp_tools(bank, options):
     if "once" in options:
         options = {"once": {"pay": options["once"]}}
-    return bank.book.start(clerk(bank, mcp_tools(bank.shop.mcp_url, **options)), "Pay.")
+    url = bank.shop.read_only_mcp_url if "cache" in options else bank.shop.mcp_url
+    return bank.book.start(clerk(bank, mcp_tools(url, **options)), "Pay.")
 
 
 def in_handler(bank, run, replay="unsafe", **options):
@@ -372,6 +386,13 @@ def check_read_only(bank, start):
     assert bank.payments == 2
 
 
+def check_cache(bank, start):
+    asked = bank.intercept("pay", None)
+    can_declare_read = "read_only" in APPLIES[start.route]
+    start(cache=True, **{"read_only": True} if can_declare_read else {})
+    assert {call.cache for call in asked} == {True}
+
+
 def check_timeout(bank, start):
     bank.hangs = True
     assert payment_in(start(timeout=0.05)).status == "unknown"
@@ -446,8 +467,19 @@ def check_failed_on(bank, start):
 
 # The table. A route named `on_…` or `in_metadata` takes the options as its own keywords. The others get a `Tool`.
 
-OF_TOOL = {"replay", "read_only", "timeout", "on_unknown", "approve", "reconcile", "once", "compensate", "state"}
-OF_STEP = OPTIONS - {"approve", "compensate", "state"}
+OF_TOOL = {
+    "replay",
+    "read_only",
+    "timeout",
+    "on_unknown",
+    "approve",
+    "reconcile",
+    "once",
+    "compensate",
+    "state",
+    "cache",
+}
+OF_STEP = OPTIONS - {"approve", "compensate", "state", "cache"}
 OF_LIBRARY = OF_TOOL - {"timeout", "compensate"}
 
 APPLIES = {
@@ -464,7 +496,7 @@ APPLIES = {
     of_pydantic_ai: OF_LIBRARY - {"approve"},
     on_journaled_tools: OF_LIBRARY,
     of_journaled_tools: OF_LIBRARY,
-    on_mcp_tools: {"replay", "timeout", "approve", "once"},
+    on_mcp_tools: {"replay", "timeout", "approve", "once", "cache"},
     on_handler_call: {"replay", "on_unknown", "approve", "reconcile", "once"},
     as_handler_call: OF_TOOL - {"compensate", "state"},
     on_bridge: {"replay", "on_unknown", "approve", "once"},
@@ -474,8 +506,9 @@ APPLIES = {
 @pytest.mark.rule("an-option-applies-or-is-refused")
 @pytest.mark.parametrize("option", sorted(OPTIONS))
 @pytest.mark.parametrize("route", APPLIES, ids=lambda route: route.__name__)
-def test_an_option_applies_or_is_refused(shop, route, option):
+def test_an_option_applies_or_is_refused(shop, intercept, route, option):
     bank = Bank(shop)
+    bank.intercept = intercept
     check = globals()[f"check_{option}"]  # a new option needs its check
 
     def start(**options):
@@ -488,3 +521,63 @@ def test_an_option_applies_or_is_refused(shop, route, option):
     with pytest.raises(ConfigError, match=option):
         check(bank, start)
     assert bank.payments == 0
+
+
+@pytest.mark.parametrize("route", [of_agent, in_metadata, of_pydantic_ai, on_journaled_tools, of_journaled_tools])
+def test_a_read_is_not_cached_by_default(shop, intercept, route):
+    asked = intercept("pay", None)
+    settled(route(Bank(shop), {"read_only": True}))
+    assert {call.cache for call in asked} == {False}
+
+
+def test_an_explicitly_unsafe_call_of_a_cached_tool_is_not_cached(shop, intercept):
+    bank = Bank(shop)
+    asked = intercept("pay", None)
+    settled(in_handler(bank, bank.declared({"read_only": True, "cache": True}), "unsafe"))
+    assert [(call.read_only, call.cache) for call in asked] == [(False, False)]
+
+
+def test_copies_of_a_tool_and_of_a_policy_stay_cached(shop):
+    cached = Bank(shop).declared({"read_only": True, "cache": True})
+    [remote] = mcp_tools(shop.read_only_mcp_url, cache=["pay"])
+    policy = ToolPolicy("safe", read_only=True, cache=True)
+    copies = [cached.with_options(timeout=5), remote.with_options(timeout=5), copy.deepcopy(policy)]
+    assert [one.cache for one in copies] == [True] * 3
+
+
+@pytest.mark.parametrize(
+    ("declare", "message"),
+    [
+        (lambda bank: bank.declared({"replay": "safe", "cache": True}), "only a read can be cached"),
+        (lambda bank: bank.declared({"read_only": True, "cache": 60}), "invalid cache=60"),
+        (lambda _: ToolPolicy(cache=True), "only a read can be cached"),
+        (lambda _: ToolPolicy().for_tool("pay", {"agentbook": {"cache": True}}), "only a read can be cached"),
+        (lambda bank: journaled_tools([bank.pay], cache=["pay"]), "only a read can be cached"),
+        (lambda bank: journaled_tools([bank.pay], cache=["buy"]), "Invalid cache="),
+        (lambda bank: journaled_tools([bank.pay], cache=True), "Invalid cache="),
+        (lambda bank: mcp_tools(bank.shop.mcp_url, cache=["pay"]), "Cannot cache pay"),
+        (lambda bank: mcp_tools(bank.shop.mcp_url, cache=["buy"]), "Unknown tool buy"),
+        (lambda bank: mcp_tools(bank.shop.mcp_url, cache="pay"), "Invalid cache="),
+        (lambda bank: mcp_tools(bank.shop.mcp_url, cache=60), "Invalid cache="),
+    ],
+)
+def test_an_invalid_cache_option_is_refused(shop, declare, message):
+    with pytest.raises(ConfigError, match=message):
+        declare(Bank(shop))
+
+
+@pytest.mark.filterwarnings("ignore:Tool python was called before any model request")
+@pytest.mark.parametrize("host", ["agent", "pydantic_ai", "journaled_tools"])
+def test_the_python_tool_counts_as_cached(shop, intercept, host):
+    bank = Bank(shop)
+    python = python_tool(approve=False)
+    asked = intercept("python", Use("4"))
+    if host == "agent":
+        run = bank.book.start(clerk(bank, [python], ToolCall("python", {"code": "2 + 2"})), "Add.")
+    elif host == "pydantic_ai":
+        run = with_pydantic_ai(bank, python, pydantic_ai.ToolCallPart("python", {"code": "2 + 2"}))
+    else:
+        [journaled_python] = journaled_tools([python])
+        run = bank.book.start(FunctionAgent(lambda _: journaled_python("2 + 2"), name=bank.name()), "Add.")
+    run.wait()
+    assert {call.cache for call in asked} == {True}
