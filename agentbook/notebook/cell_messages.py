@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Literal
+from typing import Literal
 
 from pydantic import JsonValue
 
@@ -23,7 +23,6 @@ from agentbook.durable.calls.rereads import Checked
 from agentbook.durable.runs import control, inputs
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.calls import Call
-from agentbook.models.messages import FINAL_ANSWER
 from agentbook.notebook.cell_agent import CellAgent
 from agentbook.notebook.cell_requests import CellRequest, conversations, plain_id, repeated_id
 from agentbook.notebook.widgets import RunCard
@@ -334,28 +333,6 @@ def has_later_message(run: Run, message: str) -> bool:
     """Return whether another cell has sent a follow-up after this message, even one that is still queued."""
     follow_ups = _Received.of(run).follow_ups
     return bool(follow_ups) and follow_ups[-1] != message
-
-
-def answer_to(run: Run, message: str, latest_answer: object = None) -> object:
-    """Return the answer to a message. That is `latest_answer`, unless a follow-up has come after the answer."""
-    calls = _calls_after(run, message)
-    for index, call in enumerate(calls):
-        if _is_follow_up(call) and any(earlier.kind != "input" for earlier in calls[:index]):
-            return _answer_in(calls[:index])
-    return latest_answer
-
-
-def _answer_in(calls: list[Call]) -> object:
-    """Return the last answer that these calls gave."""
-    for call in reversed(calls):
-        output: Any = call.output
-        if call.name == FINAL_ANSWER:
-            return output
-        if call.kind == "model":
-            if isinstance(call.output, dict):
-                return output.get("text")
-            return output
-    return None
 
 
 def _calls_after(run: Run, message: str) -> list[Call]:

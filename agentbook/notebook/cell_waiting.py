@@ -11,17 +11,19 @@ from IPython.core.error import UsageError as MagicError
 from rich.console import Console
 
 from agentbook.agents.worker.tries import EARLIER_TRY
+from agentbook.base import codec
 from agentbook.base.errors import AgentbookError, UsageError
+from agentbook.base.ids import OPENING
 from agentbook.base.notices import echo
 from agentbook.book import Run
 from agentbook.book.live.call_log import showing_calls
-from agentbook.book.reading.outcome import until_done_or_asking
+from agentbook.book.reading.outcome import answer_to, until_done_or_asking
 from agentbook.book.run import snapshot_of
 from agentbook.book.runtime.loop_thread import awaited, detached, interrupted, process_kind, waiting_for_book
 from agentbook.book.runtime.notebook_origin import visitor
 from agentbook.book.waiting.waiting_cells import waiting_in_cell
 from agentbook.durable.runs.pending import ASKING
-from agentbook.notebook.cell_messages import answer_to, has_moved_on
+from agentbook.notebook.cell_messages import has_moved_on
 from agentbook.notebook.cell_requests import is_unattended
 from agentbook.notebook.laboratory import laboratory
 from agentbook.notebook.widgets import RunCard
@@ -73,18 +75,19 @@ async def shown_until_it_ends(card: RunCard, *, waits: bool = True) -> object:
         return None
     # What a later cell has done to the run must not block or fail this cell in the next Run All.
     is_rerun = card.found != "new" and not laboratory.watches(run)
-    if card.message is not None and is_rerun and has_moved_on(run, card.message):
+    answer = None
+    if card.message is not None:
+        answer = run.book.core.service.call(answer_to, run.book.core.connection, run.id, {card.message})
+        run = Run(run.book, run.id, messages={card.message})
+    if run.status == "cancelled" or (answer and is_rerun and has_moved_on(run, card.message or OPENING)):
         card.show()
-        return answer_to(run, card.message)
-    if run.status == "cancelled":
-        card.show()
-        return None
+        return answer and codec.decode(answer.output)
     shown = card.show(waits=True)
     try:
         with waiting_in_cell(run):
             if process_kind() == "kernel":
-                return await _wait_in_kernel(card, shown)
-            return _wait_in_terminal(card, shown)
+                return await _wait_in_kernel(run, shown)
+            return _wait_in_terminal(run, shown)
     except AgentbookError as error:
         if is_unattended():
             raise  # IPython only prints its own error, so papermill would fail without a message
@@ -94,8 +97,7 @@ async def shown_until_it_ends(card: RunCard, *, waits: bool = True) -> object:
         raise interrupted(detached(run.id)) from None
 
 
-async def _wait_in_kernel(card: RunCard, shown: Future[None]) -> object:
-    run = card.run
+async def _wait_in_kernel(run: Run, shown: Future[None]) -> object:
     with waiting_for_book():
         report = await _fault_report(run)
     if _has_crashed(run, report, shown):
@@ -107,16 +109,15 @@ async def _wait_in_kernel(card: RunCard, shown: Future[None]) -> object:
     elif is_unattended():
         with waiting_for_book():
             await _fail_if_a_try_asks(run)
-    return _answer(card, await run)
+    return await run
 
 
-def _wait_in_terminal(card: RunCard, shown: Future[None]) -> object:
+def _wait_in_terminal(run: Run, shown: Future[None]) -> object:
     """Block, because Ctrl-C does not end an ``await`` in IPython's terminal: it only stops the event loop."""
-    run = card.run
     with showing_calls(run, Console()):
         if _has_crashed(run, laboratory.wait_for_fault(run, math.inf), shown):
             return None
-        return _answer(card, run.wait())
+        return run.wait()
 
 
 def _has_crashed(run: Run, report: str | None, shown: Future[None]) -> bool:
@@ -128,7 +129,3 @@ def _has_crashed(run: Run, report: str | None, shown: Future[None]) -> bool:
         return False
     futures.wait([shown], _SHOWN_SECONDS)
     return True
-
-
-def _answer(card: RunCard, latest: object) -> object:
-    return latest if card.message is None else answer_to(card.run, card.message, latest)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NamedTuple, NoReturn
@@ -26,14 +27,15 @@ from agentbook.base.errors import (
     ToolError,
 )
 from agentbook.base.halt_messages import describe_unknown
-from agentbook.base.ids import AGENT_STEP
+from agentbook.base.ids import AGENT_STEP, OPENING
 from agentbook.base.usage import Spent
 from agentbook.durable.journal.check import CheckReport, combined
 from agentbook.durable.journal.effect_ledger import audit_keys
 from agentbook.durable.journal.error_locations import place_in_user_code
 from agentbook.durable.journal.fold import Fold
-from agentbook.durable.journal.reader import FoldCache, audit, read_fold
-from agentbook.durable.journal.records import Record, Wait
+from agentbook.durable.journal.payloads import filled
+from agentbook.durable.journal.reader import FoldCache, audit, read_fold, read_journal
+from agentbook.durable.journal.records import Commit, InputPlaced, Record, Wait
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in, rollback_summaries
 from agentbook.durable.runs.control import refuse_suspended
@@ -58,6 +60,8 @@ _STORED_SECONDS = 0.02
 
 _POLLS_PER_SECOND = 50
 """The total polling rate for all waits in a process, so that many waits do not keep it busy."""
+
+_MESSAGE_OR_ANSWER = re.compile(rb'"(input\.placed|answered|complete)"')
 
 _waiting: set[asyncio.Event] = set()
 
@@ -227,9 +231,19 @@ def summary(waiting: Waiting, limit: int) -> str:
     return gist(waiting.prompt or waiting.cause, limit)
 
 
-async def outcome_of(connection: Connection, run: str, *, until_pause: bool = False, plain: bool = False) -> object:
-    snapshot = await _outcome_snapshot(connection, run, until_pause)
+async def outcome_of(
+    connection: Connection, run: str, *, until_pause: bool = False, plain: bool = False, messages: Collection[str] = ()
+) -> object:
+    """Wait for a run's result or latest answer. With `messages`, return the answer to the last of these instead."""
     read = codec.plain if plain else _answer
+    answer = await answer_to(connection, run, messages)
+    if answer is not None:  # a later message may still be in flight, or may have halted the run
+        return read(answer.output)
+    snapshot = await _outcome_snapshot(connection, run, until_pause)
+    if resting(snapshot) or snapshot.status == "completed":
+        answer = await answer_to(connection, run, messages, skips_unread=True)
+    if answer is not None:
+        return read(answer.output)
     if resting(snapshot):
         return await newest_answer(connection, snapshot, read)
     final = snapshot.final
@@ -247,6 +261,45 @@ async def outcome_of(connection: Connection, run: str, *, until_pause: bool = Fa
             raise RunFailed(run, snapshot.status, "no error was recorded", reason, None)
         raise RunFailed(run, final.error.type, final.error.message, reason, place_in_user_code(final.error))
     return await output_of(connection, snapshot, read)
+
+
+async def answer_to(
+    connection: Connection, run: str, messages: Collection[str], *, skips_unread: bool = False
+) -> Commit | None:
+    """Return the commit that has answered the last of these messages, or None if there is none yet.
+
+    Args:
+        messages: Request ids, or `OPENING` for the run's input.
+        skips_unread: Ignore messages that the run has not read, because it is idle and never will.
+    """
+    if not messages:
+        return None
+    snapshot = (await storage.require(connection, run)).snapshot
+    accepted = snapshot.step.accepted_seq
+    if accepted is None or snapshot.status == "purged":
+        return None
+    records = await read_journal(connection, run, snapshot.step_name, matching=_MESSAGE_OR_ANSWER)
+    placed = [record for record in records if isinstance(record, InputPlaced) and record.request_id in messages]
+    if not skips_unread and set(messages) - {OPENING, *(record.request_id for record in placed)}:
+        return None
+    for record in records:
+        if isinstance(record, Commit) and record.seq <= accepted and _answers(record, placed[-1] if placed else None):
+            if record.output is None and record.seq == accepted:
+                return None  # a remote worker may have the answer only in its state, which `newest_answer` reads
+            return await filled(connection, record)
+    return None
+
+
+def _answers(commit: Commit, message: InputPlaced | None) -> bool:
+    """Return whether a commit has a final answer that was given after a message, or after the run's input."""
+    if commit.reason != "answered" and commit.action != "complete":
+        return False
+    if message is None:
+        return True
+    # An `Agent` places a queued message after its answer, in the same turn, and answers it in the next one.
+    is_queued = message.iteration == commit.iteration and message.position > 0
+    has_next_turn = commit.action == "continue" and commit.wait is None
+    return commit.seq > message.seq and not (is_queued and has_next_turn)
 
 
 def _answer(stored: JsonValue) -> object:

@@ -82,6 +82,7 @@ class Runtime:
         last_run: See `Book`.
         run_of_cell: The id of the run that each notebook cell last started or found again, by `Origin.starter`.
         confirmed: The ids of the tries whose answers a check has left as they were.
+        cell_messages: The messages that each conversation's newest handle of a cell follows, by its first try's id.
         last_writers: The writers that existed when the book began to close.
     """
 
@@ -102,6 +103,7 @@ class Runtime:
     last_run: str | None = None
     run_of_cell: dict[str, str] = field(default_factory=dict[str, str])
     confirmed: set[str] = field(default_factory=set[str])
+    cell_messages: dict[str, set[str]] = field(default_factory=dict[str, set[str]])
     last_writers: list[Writer] = field(default_factory=list[Writer])
 
     @property

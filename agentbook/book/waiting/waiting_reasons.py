@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Collection
 from concurrent.futures import Future
 
 from agentbook.agents.worker.event_loops import within_run
@@ -40,13 +41,20 @@ cell_waits: dict[tuple[str, str], Future[None]] = {}
 
 
 async def outcome_with_reasons(
-    core: Core, run: str, known: set[str], *, until_pause: bool, plain: bool = False, is_fork: bool = False
+    core: Core,
+    run: str,
+    known: set[str],
+    *,
+    until_pause: bool,
+    plain: bool = False,
+    is_fork: bool = False,
+    messages: Collection[str] = (),
 ) -> object:
     be_patient()
     watching = asyncio.create_task(watch(core, run, known, is_fork=is_fork))
     try:
         async with core.worker.room_for_others(within_run(core.id)):
-            return await outcome_of(core.connection, run, until_pause=until_pause, plain=plain)
+            return await outcome_of(core.connection, run, until_pause=until_pause, plain=plain, messages=messages)
     finally:
         watching.cancel()
 
