@@ -126,11 +126,12 @@ def test_a_start_with_cell_keeps_its_answer(kernel, run_all, start):
     page = [
         f"run = {start}(ours, 'one', cell={start.rpartition('.')[2]!r}, conversation=True)\nseen = [run.wait()]",
         "%followup two",
+        "answer = %resume --wait\nseen.append(answer)",
         "seen.append(run.wait())",
         "run.follow_up('three', request_id='three')\nseen.append(run.wait())",
     ]
     for _ in range(2):
-        assert run_all(kernel, page) == "'one', 'two', 'three'"
+        assert run_all(kernel, page) == "'one', 'two', 'two', 'three'"
 
 
 @pytest.mark.parametrize("later", ["%followup fail", "%cancel"])

@@ -62,7 +62,8 @@ def test_a_cells_answer_stays_the_same_after_a_message_in_its_card(kernel, cell)
     cell(0, "%%turn talker --wait -o run\nhi")
     card = cell(1, "answer = %followup --wait one").chat
     ask(kernel, card, type="say", mode="follow_up", text="typed", request="typed")
-    assert heard(kernel) == "hi+one+typed"
+    assert heard(kernel, "book.get(run.id)") == "hi+one+typed"
+    assert heard(kernel) == "hi+one"
     for _ in range(2):
         cell(1, "answer = %followup --wait one")
         assert kernel.value("answer") == "'hi+one'"

@@ -271,6 +271,7 @@ class Transcript:
         self._unplaced_edit = ""
         self._failed: dict[tuple[int, int], int] = {}
         self._agent_texts: list[tuple[int, JsonValue]] = []
+        self._turns_with_queue: set[int] = set()
         self._parsed: set[int] = set()  # the replies that a typed answer replaces
 
     def fill(self, record: Record) -> None:
@@ -493,6 +494,8 @@ class Transcript:
                     text += f": {prose(record.reason)}"
                 entry = self._entry(event, "person", _sender(record.by), text, how="approval")
                 return replace(entry, position=None, approval=record.id)
+            case Commit(action="continue", wait=None) if record.iteration in self._turns_with_queue:
+                return None  # its answer is shown above the message that was queued
             case Commit() if record.action != "fail" and record.output is not None:
                 return self._answered(event, record.output)
             case _:
@@ -558,6 +561,7 @@ class Transcript:
         turn = event.call.turn if event.call else 1
         if placed.position and not placed.before:
             turn += 1  # it has joined after this turn's request
+            self._turns_with_queue.add(placed.iteration)
         read = f"steer, read at turn {turn}" if placed.mode == "steer" else ""
         how = placed.mode.replace("_", "-")
         entry = self._entry(

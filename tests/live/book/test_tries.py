@@ -292,7 +292,8 @@ def test_typed_follow_ups_are_repeated_and_an_old_try_takes_no_message(book, age
 
     second = book.start(agent("mail $", read=edited_read), "a", cell="ask", conversation=True)
 
-    assert second.wait(DEADLINE) == "sent b"
+    assert book.get(second.id).wait(DEADLINE) == "sent b"
+    assert second.wait(DEADLINE) == "sent a"
     assert log == []
     assert first.status == "completed"
     assert not first.check().violations
