@@ -91,6 +91,7 @@ from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.provenance import Provenance, provenance_of
 from agentbook.durable.calls.replay.code_execution import is_replayed_code
 from agentbook.durable.calls.replay.code_tasks import UserLoop
+from agentbook.durable.calls.rereads import Checking
 from agentbook.durable.calls.scopes import ApprovedCall, CallScope, Scope
 from agentbook.durable.calls.step_identity import is_serializable
 from agentbook.durable.journal.error_locations import inherit_user_line, remember_user_line, warn
@@ -118,6 +119,7 @@ __all__ = [
     "ApprovedCall",
     "CallScope",
     "CallerStep",
+    "Checking",
     "ContextChanges",
     "ContextSnapshot",
     "ContextStore",

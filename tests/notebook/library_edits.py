@@ -543,6 +543,8 @@ def ask(message):
     return crew.kickoff({"message": message}).raw
 """
 
+WITH_MEMORY = ("langchain", "openai-agents", "google-adk", "llama-index")
+
 
 @pytest.mark.parametrize("library", GLOBAL_AGENTS)
 def test_an_edit_of_a_global_agent_starts_a_try_and_its_use_does_not(library, tmp_path):
@@ -558,13 +560,15 @@ def test_an_edit_of_a_global_agent_starts_a_try_and_its_use_does_not(library, tm
             for source in (*code, "%%turn support --run order --wait\nRefund order-42."):
                 notebook.cell = kernel.execute(source)
                 assert notebook.cell.errors == []
+            assert not re.search("Traceback|Retrying|never retrieved|Signal", notebook.cell.text), notebook.cell.text
             return int(kernel.value("len(book.runs())")), bool(notebook.server.asked)
 
         kernel.start()
         assert run("%load_ext agentbook", *cells) == (1, True)
         assert run() == (1, False)
-        assert "only prompts, models, common settings and tools were checked" in notebook.cell.card
+        assert ("own memory already has this message" in notebook.cell.card) == (library in WITH_MEMORY)
         assert run(*cells) == (1, False)
+        assert "Checked: `lookup` returned the same." in notebook.cell.card
         kernel.stop()
         kernel.start()
         assert run("%load_ext agentbook", *cells) == (1, False)
@@ -575,3 +579,4 @@ def test_an_edit_of_a_global_agent_starts_a_try_and_its_use_does_not(library, tm
             assert run() == (tries, False), new
         assert "sent/brief/gpt-4o-mini" in notebook.cell.card
         assert notebook.refunds == ["42"]
+        kernel.until(lambda: kernel.value("[it for it in threading.enumerate() if it.name == 'journaled']") == "[]")

@@ -65,6 +65,12 @@ class Places:
                     spoken.append(Spoken(index, message))
         return spoken
 
+    @property
+    def repeats_message(self) -> bool:
+        """True if the last message of the user is an earlier one again. Some libraries merge several into one."""
+        texts = [spoken.text for spoken in self.spoken if spoken.role == "user" and spoken.text]
+        return any(not texts[-1].replace(earlier, "").strip() for earlier in texts[:-1])
+
     def before_replies_of(self, turns: Iterable[LoopTurn]) -> int:
         """Return the place at which the first of some turns has continued this history, or else its end.
 

@@ -24,10 +24,12 @@ from agentbook.agents.worker.originals import OriginalCall, journal_of, place_of
 from agentbook.agents.worker.rereading import Comparison
 from agentbook.agents.worker.scratch_book import Overlay
 from agentbook.agents.worker.sub_agents import ChildRuns
-from agentbook.agents.worker.try_ledger import asking_calls, effects_in
+from agentbook.agents.worker.tries import DATA
+from agentbook.agents.worker.try_ledger import asking_calls, code_of, effects_in
 from agentbook.base import codec
 from agentbook.base.errors import CancelSignal, ModelError, Signal
 from agentbook.base.ids import OPENING
+from agentbook.durable.calls.call_code import TurnCode
 from agentbook.durable.calls.gate import Decision, NewCall, NewStep, Reread, Use, refuse_new_call
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.rereads import Checking, WhyNotRun
@@ -98,6 +100,7 @@ class Check(DryRun):
         fresh: the outcomes of those calls, for the try that may follow.
         has_reached_exchange: False while the check replays the answers to earlier messages.
         difference: set if the code has made a new call, or given another answer. It identifies that call or answer.
+        edited: the reads whose functions were edited, as in `Try.changes`.
         failure: why the code has stopped without an answer, if it has.
     """
 
@@ -111,12 +114,14 @@ class Check(DryRun):
         self.earlier.copier = partial(_CheckInterceptor, self)
         self.past = past
         self.reads = reads
+        self.scope = Checking()
         self.read: dict[str, Finding | None] = {}
         self.not_run: dict[str, WhyNotRun] = {}
         self.fresh: list[OriginalCall] = []
         self.has_reached_exchange = not past.original.path
         self.difference = ""
         self.unmatched = ""
+        self.edited: list[str] = []
         self.failure = ""
         self.matches: dict[str, OriginalCall] = {}
         self.permitted: set[str] = set()
@@ -132,7 +137,7 @@ class Check(DryRun):
         enter_run("", self.run.run, self.run.fork)
         runs = ChildRuns(self._connection)  # they advance without an engine
         self.run = await runs.begin(self.run)
-        with Checking():
+        with self.scope:
             while True:
                 await self._execute_turn()
                 last = await storage.last_record(self._connection, self.run.run, self.run.step_name)
@@ -186,11 +191,12 @@ class Check(DryRun):
 class _CheckInterceptor(Copier):
     """Decides the calls of one journal of a check. A call that it does not permit or answer is held by `Check`."""
 
-    def __init__(self, check: Check, writer: Writer) -> None:
+    def __init__(self, check: Check, writer: Writer, code: TurnCode | None) -> None:
         super().__init__(check.past.original, writer)
         self._check = check
         self._past = check.past
         self._place = writer.place
+        self._code = code
 
     def __call__(self, call: NewCall) -> Decision | None:
         check = self._check
@@ -213,8 +219,12 @@ class _CheckInterceptor(Copier):
         if found is None:
             is_skipped = call.kind == "model" and call.name in self._past.failed_models  # its fallback had answered
             return Use(error=ModelError(f"{call.name} had not answered in the recorded run")) if is_skipped else None
-        if call.replay == "unsafe" or call.kind in ("model", *WAITS):
+        is_pretended = check.run.fork is not None and call.name in check.run.fork.pretend
+        if is_pretended or call.replay == "unsafe" or call.kind in ("model", *WAITS):
             return use_of(found)
+        if self._is_edited(call, self._past.calls[found.place]):
+            check.edited.append(f"tool {call.name}")
+            return None
         why_not = self._why_not_run(call, self._past.calls[found.place])
         if why_not is not None:
             check.not_run[call.name] = why_not
@@ -242,6 +252,13 @@ class _CheckInterceptor(Copier):
             return None
         matches[place] = left[0]
         return left[0]
+
+    def _is_edited(self, call: NewCall, recorded: Call) -> bool:
+        """Return True if a read was edited. The agent's provenance lacks the tools inside a library's objects."""
+        before = code_of(recorded)
+        if self._code is None or before is None or not call.read_only or recorded in self._past.asking:
+            return False
+        return any(not part.startswith(DATA) for part in self._code.of_tool(call.name).edits(before.made_by))
 
     def _why_not_run(self, call: NewCall, recorded: Call) -> WhyNotRun | None:
         if not call.read_only:

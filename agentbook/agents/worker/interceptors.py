@@ -74,7 +74,7 @@ class EarlierRuns:
         self.original: Original | None = None
         self.ledger: Ledger | None = None
         self.progress: Progress | None = None
-        self.copier: Callable[[Writer], Interceptor] | None = None
+        self.copier: Callable[[Writer, TurnCode | None], Interceptor] | None = None
         self._loading: asyncio.Lock | None = None
 
     async def load(self, connection: Connection, root: RunSnapshot) -> None:
@@ -123,7 +123,7 @@ class Interceptors:
         self, root: RunSnapshot, earlier: EarlierRuns, writer: Writer, code: TurnCode | None, *, is_stopping: bool
     ) -> None:
         self.fork: ForkInterceptor | None = None
-        reuse = earlier.copier and earlier.copier(writer)
+        reuse = earlier.copier and earlier.copier(writer, code)
         progress = earlier.progress
         if progress and root.fork and earlier.original is not None:
             self.fork = ForkInterceptor(root.fork, earlier.original, writer, progress)
