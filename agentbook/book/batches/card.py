@@ -27,7 +27,7 @@ from agentbook.book.batches.batch import BatchRow, Results, Score
 from agentbook.views import tables, words
 from agentbook.views.comparison import in_html, in_text, word_diff
 from agentbook.views.html import breakable, figure
-from agentbook.views.tries import because
+from agentbook.views.tries import because, hint
 from agentbook.views.untrusted_text import clipped, gist, sentence, visible
 from agentbook.views.widget_sources import module
 from agentbook.views.words import joined, plural
@@ -144,6 +144,8 @@ class BatchCard:
         size = plural(total, self._noun)
         if done != total:
             size = f"{done:,} of {size}"
+        if tally.unchecked and not tally.is_over:
+            return joined(plural(total, self._noun), f"checking the recorded answers, {tally.unchecked:,} left")
         parts = [size]
         if tally.counts["earlier"] and not self._is_compared and self._tries == 1:
             parts.append(f"{tally.counts['earlier']:,} from before")
@@ -183,7 +185,7 @@ class BatchCard:
         reused = sum(row.reused for row in rows)
         if reused:
             line += f" {plural(reused, 'call')} {'was' if reused == 1 else 'were'} reused."
-        return line
+        return " ".join([line, *hint(reasons)])
 
     def _change(self, row: BatchRow) -> _Change:
         """Return how a row of compared results differs."""
@@ -362,7 +364,8 @@ class BatchCard:
         # A few failures explain themselves in the first rows.
         incomplete = sum(number for number, _ in self._batch.tally.causes.copy().values())
         causes = self.causes() if incomplete > _CAUSES else []
-        return [*causes, *map(_text, self._batch.tally.notes)]
+        tally = self._batch.tally
+        return [*causes, *map(_text, tally.notes), *(_text(line, _LONGEST_REASON) for line in tally.reuse)]
 
     def _averages(self) -> list[tuple[str, str, str]]:
         """Return the name and the value of each average, with its earlier value and how many rows it omits."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
@@ -19,6 +20,7 @@ from agentbook.base import codec, system
 from agentbook.base.concurrency import for_each
 from agentbook.base.errors import MissingExtra
 from agentbook.base.ids import next_run_of_row, row_of, try_number
+from agentbook.base.notices import echo, notify
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.base.wrappers import ForeignAgent
 from agentbook.book.batches.batch import Batch, BatchRow, read_table
@@ -56,6 +58,8 @@ if TYPE_CHECKING:
 
     from agentbook import Book
     from agentbook.book.batches.evaluation import Report
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -175,6 +179,11 @@ class BatchRunner:
                 yield
             finally:
                 self._batch.tally.is_over = True
+        line = " ".join(self._batch.tally.reuse)
+        if line and not _is_in_notebook():
+            notify(log, line)
+        elif line and not self._is_shown:  # there is no card, and a notebook shows standard error in red
+            echo(line)
 
     def _wait_for_rows(self, *, blocking: bool = False) -> Coroutine[Any, Any, None]:
         """Return a coroutine that executes the batch. A calling run records which rows have not completed.

@@ -1,0 +1,193 @@
+"""An evaluation reads again, and `map` does so only on request."""
+
+import asyncio
+import itertools
+import threading
+from dataclasses import dataclass
+
+import pytest
+from pydantic_evals import Case, Dataset
+from pydantic_evals.evaluators import EqualsExpected, Evaluator
+from support import planned_agents
+from support.planned_agents import log, logged, planned_agent, planned_pydantic_agent
+from support.processes import wait_until
+
+from agentbook import Agent, AgentbookWarning, ConfigError, FunctionAgent, tool, workflow
+
+both_agents = pytest.mark.parametrize("make", [planned_agent, planned_pydantic_agent])
+
+KEPT = "Finished rows keep their recorded reads."
+
+stock = {}
+
+
+@pytest.fixture(autouse=True)
+def _full_stock():
+    planned_agents.reset()
+    stock.update(a="full", b="full", c="full")
+
+
+def count(text: str) -> str:
+    """Return the stock of an article."""
+    log.append(f"read {text}")
+    return stock[text]
+
+
+def cases(inputs="ab", evaluator=None):
+    listed = [Case(name=name, inputs=name, expected_output="full") for name in inputs]
+    return Dataset(name="stock", cases=listed, evaluators=[evaluator or EqualsExpected()])
+
+
+def outputs(report):
+    return [case.output for case in report.cases]
+
+
+def passed(report):
+    return [result.value for case in report.cases for result in case.assertions.values()]
+
+
+@both_agents
+def test_the_scores_follow_a_changed_read_which_executes_once(book, make):
+    def evaluate():
+        log.clear()
+        return passed(book.evaluate(make("read $", read=count), cases(), name="stock")), sorted(log)
+
+    evaluate()
+    assert evaluate() == ([True, True], ["read a", "read b"])
+    stock["b"] = "empty"
+    assert evaluate() == ([True, False], ["read a", "read b", "request"])
+    assert evaluate() == ([True, False], ["read a", "read b"])
+
+
+def test_a_pretended_call_is_no_effect_that_could_have_changed_a_read(book):
+    def evaluate(name, **options):
+        return outputs(book.evaluate(planned_agent("read $", "mail $", read=count), cases("a"), name=name, **options))
+
+    evaluate("pretended", pretend={"mail": "as if"})
+    evaluate("live", live=["mail"])
+    stock["a"] = "empty"
+    assert evaluate("pretended", pretend={"mail": "as if"}) == ["empty; as if"]
+    with pytest.warns(AgentbookWarning, match="`read` now returns something else"):
+        assert evaluate("live", live=["mail"]) == ["full; sent a"]
+    assert (evaluate("live", live=["mail"], reread=True), logged("mail")) == (["empty; sent a"], ["mail a"])
+
+
+def test_an_evaluation_names_its_cached_reads_and_repeats_them_on_request(book, caplog):
+    agent = planned_agent("search $", more=[tool(read_only=True, cache=True, name="search")(count)])
+    book.evaluate(agent, cases(), name="stock")
+    stock["b"] = "empty"
+    assert passed(book.evaluate(agent, cases(), name="stock")) == [True, True]
+    assert caplog.text.count("Not run again: search.") == 1
+    assert passed(book.evaluate(agent, cases(), name="stock", reread=True)) == [True, False]
+
+
+@pytest.mark.filterwarnings("ignore:The averages omit")
+def test_a_halted_case_does_not_keep_the_others_from_reading_again(book):
+    async def model(request):
+        if request.messages[0].content == "c":
+            raise KeyError("bug")
+        return await planned_agents.planned_model(request)
+
+    agent = Agent("clerk", model=model, tools=planned_agent(read=count).tools, instructions="|read $")
+    assert "halted" in book.evaluate(agent, cases("ac"), name="stock").failures[0].error_message
+    stock["a"] = "empty"
+    assert outputs(book.evaluate(agent, cases("ac"), name="stock")) == ["empty"]
+
+
+@pytest.mark.anyio
+async def test_an_evaluation_that_resumes_reads_nothing_again_and_says_so(book, caplog):
+    agent = planned_agent("read $", "mail $", read=count)
+    planned_agents.gates["b"] = gate = threading.Event()
+    first = asyncio.create_task(book.aevaluate(agent, cases(), name="stock", live=["mail"], limit=1))
+    await asyncio.to_thread(wait_until, lambda: logged("mail b"))
+    first.cancel()
+    log.clear()
+    # The new case starts after the check.
+    batch = asyncio.create_task(book.aevaluate(agent, cases("abc"), name="stock", live=["mail"]))
+    await asyncio.to_thread(wait_until, lambda: logged("mail c"))
+    gate.set()
+    report = await batch
+    assert (len(report.cases), logged("read"), KEPT in caplog.text) == (3, ["read c"], True)
+
+
+@both_agents
+def test_map_keeps_its_reads_and_says_so_until_it_is_asked_to_read_again(book, make, caplog):
+    def table(style="", **options):
+        log.clear()
+        caplog.clear()
+        rows = book.map(make("read $", "mail $", style=style, read=count), ["a"], name="stock", **options)
+        return rows["output"][0], logged("read") + logged("mail"), caplog.text.count(KEPT)
+
+    assert table() == ("full; sent a", ["read a", "mail a"], 0)
+    stock["a"] = "empty"
+    assert (table(), log) == (("full; sent a", [], 1), [])
+    assert table("kind") == ("full; sent a", [], 1)
+    assert table("kind", reread=True) == ("empty; sent a", ["read a"], 0)
+    assert table("brief") == ("empty; sent a", [], 1)
+
+
+def test_map_finds_an_edit_inside_an_object_but_does_not_follow_a_timestamp(book):
+    settings = {"tone": iter(["kind"] * 3)}
+    agent = FunctionAgent(lambda text: f"{next(settings['tone'])} {text}", name="clerk")
+
+    def table():
+        return book.map(agent, list("abc"), name="tones")["output"].tolist()
+
+    table()
+    settings["tone"] = itertools.repeat("brief")
+    assert table() == ["brief a", "brief b", "brief c"]
+    settings["tone"] = itertools.count()
+    with pytest.warns(AgentbookWarning, match="differ in each execution"):
+        assert table() == ["brief a", "brief b", "brief c"]
+
+
+def test_reread_is_refused_for_a_workflow_and_with_keep_old(book):
+    @workflow()
+    async def counts(run, text):
+        return await run.step("count", count, text, replay="safe")
+
+    for what, options in [(counts, {}), (planned_agent("read $", read=count), {"keep_old": True})]:
+        with pytest.raises(ConfigError, match="reread=True"):
+            book.map(what, ["a"], name="stock", reread=True, **options)
+        with pytest.raises(ConfigError, match="reread=True"):
+            book.evaluate(what, cases(), name="stock", reread=True, **options)
+    assert (log, len(book.runs())) == ([], 0)
+
+
+EVALUATOR = """
+def helper(text): return text + ""
+CONSTANT = ""
+
+@dataclass
+class Fits(Evaluator):
+    default: str = ""
+    given: tuple = ()
+    attribute = ""
+
+    @staticmethod
+    def static(): return ""
+
+    @property
+    def computed(self): return ""
+
+    def evaluate(self, ctx):
+        log.append("judge")
+        own = ""
+        parts = [helper(own), CONSTANT, self.default, *self.given, self.attribute, self.static(), self.computed]
+        return not any(parts + data)
+
+evaluator = Fits(given=[""])
+"""
+
+
+def test_each_edit_of_an_evaluator_gives_new_scores_and_unseen_data_gets_a_notice(book, caplog):
+    def judge(source, data=()):
+        module = {"__name__": __name__, "dataclass": dataclass, "Evaluator": Evaluator, "log": log, "data": list(data)}
+        exec(source, module)
+        return passed(book.evaluate(planned_agent(), cases("a", module["evaluator"]), name="stock"))
+
+    assert (judge(EVALUATOR), caplog.text) == ([True], "")
+    assert (judge(EVALUATOR, ["x"]), logged("judge")) == ([True], ["judge"])
+    assert "Recorded judgements of Fits were reused" in caplog.text
+    lines = [line for line in EVALUATOR.splitlines() if '""' in line]
+    assert [line for line in lines if judge(EVALUATOR.replace(line, line.replace('""', '"x"'))) != [False]] == []
