@@ -126,6 +126,7 @@ def test_map_keeps_its_reads_and_says_so_until_it_is_asked_to_read_again(book, m
     assert table("brief") == ("empty; sent a", [], 1)
 
 
+@pytest.mark.filterwarnings("ignore:No model request")
 def test_map_finds_an_edit_inside_an_object_but_does_not_follow_a_timestamp(book):
     settings = {"tone": iter(["kind"] * 3)}
     agent = FunctionAgent(lambda text: f"{next(settings['tone'])} {text}", name="clerk")
