@@ -71,7 +71,7 @@ def test_a_hidden_change_starts_a_try_and_its_undo_is_free(book, library):
 def test_rows_that_cannot_be_checked_are_returned_with_a_warning(book, library, instructions):
     old = book.map(library.agent, ["a"], name="v1")
     library.instructions = instructions
-    with pytest.warns(AgentbookWarning, match="could not be checked"):
+    with pytest.warns(AgentbookWarning, match="Not checked, because"):
         assert book.map(library.agent, ["a"], name="v1").equals(old)
 
 
