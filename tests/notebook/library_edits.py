@@ -543,7 +543,7 @@ def ask(message):
     return crew.kickoff({"message": message}).raw
 """
 
-WITH_MEMORY = ("langchain", "openai-agents", "google-adk", "llama-index")
+WITH_MEMORY = ("langchain", "openai-agents", "google-adk")
 
 
 @pytest.mark.parametrize("library", GLOBAL_AGENTS)
