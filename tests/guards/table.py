@@ -465,8 +465,8 @@ GUARDS = (
     Guard(
         "tries: an edited read runs again",
         "agents/worker/tries.py",
-        "return bool(code.edits(earlier.made_by))",
-        "return False",
+        "edits = code.edits(earlier.made_by)",
+        "edits = []",
         "live/book/test_tries.py::test_a_fixed_read_runs_again_and_only_the_request_after_it_is_paid_for[Agent]",
     ),
     Guard(

@@ -97,7 +97,7 @@ def test_an_undo_is_free_although_the_first_try_is_purged(book, agent):
     log.clear()
 
     assert answer(book, agent("mail a", "read")) == first
-    assert log == []
+    assert log == ["read"]
 
 
 @pytest.mark.rule("a-try-repeats-no-effect")
@@ -162,13 +162,28 @@ def test_an_undo_lists_the_safe_write_that_may_have_overwritten_a_reused_one(boo
     assert reuse(undone).other_effects == (("ask--try2#1.1", 'mail(text="b")', "returned"),)
 
 
-def test_a_read_is_reused_only_after_the_same_effects(book, agent):
+def searching_agent(*plan, search=planned_agents.read):
+    return planned_agent(*plan, more=[tool(name="search", read_only=True, cache=True)(search)])
+
+
+def test_a_cached_read_is_reused_only_after_the_same_effects_and_until_it_is_edited(book):
+    answer(book, searching_agent("mail a", "search"))
+
+    assert answer(book, searching_agent("mail a", "mail b", "search")) == "sent a; sent b; saw mail b"
+    assert answer(book, searching_agent("search", "mail a", "mail b")) == "saw mail b; sent a; sent b"
+    assert answer(book, searching_agent("mail b", "mail a", "search")) == "sent b; sent a; saw mail b"
+    assert len(logged("read")) == 3
+    edited = searching_agent("mail b", "mail a", "search", search=edited_read)
+    assert answer(book, edited) == "sent b; sent a; saw the fix"
+
+
+def test_an_uncached_read_runs_in_each_try_and_keeps_no_result_that_other_effects_preceded(book, agent):
     answer(book, agent("mail a", "read"))
 
     assert answer(book, agent("mail a", "mail b", "read")) == "sent a; sent b; saw mail b"
     assert answer(book, agent("read", "mail a", "mail b")) == "saw mail b; sent a; sent b"
     assert answer(book, agent("mail b", "mail a", "read")) == "sent b; sent a; saw mail b"
-    assert len(logged("read")) == 3
+    assert len(logged("read")) == 4
 
 
 def test_an_edited_effect_keeps_its_result_and_one_that_had_failed_asks(book):

@@ -4,9 +4,21 @@ from dataclasses import replace
 
 import pytest
 
-from agentbook.durable.calls.gate import AskApproval, Execute, GateState, Halt, NewToolCall, Use, WaitForReplay, admit
+from agentbook.durable.calls.gate import (
+    AskApproval,
+    Execute,
+    GateState,
+    Halt,
+    NewToolCall,
+    Reread,
+    Use,
+    WaitForReplay,
+    admit,
+)
 
 PAY = NewToolCall("tool", "pay", "unsafe", {"cents": 5})
+LOOK = NewToolCall("tool", "look", "safe", {})
+REREAD = Reread(lambda _: None)
 DECISIONS = [Execute(), Use("paid"), AskApproval("why"), WaitForReplay(), Halt(ValueError("no"))]
 
 
@@ -35,3 +47,15 @@ def test_an_approval_satisfies_an_interceptor_that_asks_for_one_and_overrides_no
     approved = replace(PAY, approved=True)
     assert admit(approved, deciding(AskApproval("why"))) == Execute()
     assert admit(approved, deciding(AskApproval("why"), WaitForReplay())) == WaitForReplay()
+
+
+@pytest.mark.parametrize("decision", DECISIONS)
+def test_reading_again_yields_to_any_later_interceptor(decision):
+    assert admit(LOOK, deciding(REREAD, decision)) == decision
+
+
+@pytest.mark.rule("approvals-come-first")
+def test_a_read_that_requires_an_approval_runs_again_only_with_one():
+    call = replace(LOOK, approval="")
+    assert admit(call, deciding(REREAD)) == AskApproval("")
+    assert admit(replace(call, approved=True), deciding(REREAD, None)) is REREAD
