@@ -245,15 +245,29 @@ def test_the_name_of_a_run_may_have_a_variable_and_means_its_newest_try(kernel):
     assert ran(kernel, "%followup old --wait more", cellId="order-more").answer == "Refund | more"
 
 
-def test_a_cell_whose_agent_has_lost_a_called_tool_halts_its_run(kernel):
-    ran(kernel, "mailer = Agent('mailer', model=ScriptedModel([ToolCall('hold', {'gate': '.'}), 'ok']), tools=[hold])")
-    cell = "%%turn mailer --wait\nmail"
+def crash_and_remove_the_tool(kernel, parameters, cell_id):
+    """Crash a cell in a call of its agent's only tool, remove that tool, and return the cell's code."""
+    ran(kernel, f"@tool(replay='safe')\ndef post({parameters}) -> str:\n    return 'posted'")
+    ran(kernel, "mailer = Agent('mailer', model=ScriptedModel([ToolCall('post'), 'ok']), tools=[post])")
+    cell = "%%turn mailer --wait -o run\nmail"
     ran(kernel, "%crash after_intent")
-    ran(kernel, cell, cellId="lost")
+    assert "was killed" in ran(kernel, cell, cellId=cell_id).text
     ran(kernel, "whole, mailer = [mailer], Agent('mailer', model=mailer.model)")
+    return cell
+
+
+def test_a_crashed_cell_whose_agent_has_lost_a_tool_starts_a_try(kernel):
+    cell = crash_and_remove_the_tool(kernel, "", "removed")
+    assert ran(kernel, cell, cellId="removed").answer == "ok"
+    assert kernel.value("run.id[-6:]") == "'--try2'"
+
+
+def test_a_crashed_cell_halts_if_its_agent_has_lost_a_tool_that_needs_its_idempotency_key(kernel):
+    cell = crash_and_remove_the_tool(kernel, "call: ToolCall", "lost")
     assert "was removed from agent" in ran(kernel, cell, cellId="lost").text
     ran(kernel, "(mailer,) = whole")
     assert ran(kernel, cell, cellId="lost").answer == "ok"
+    assert kernel.value("'--try' in run.id") == "False"
 
 
 def test_child_that_cannot_start_reports_the_reason(kernel):

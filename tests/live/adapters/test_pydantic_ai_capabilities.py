@@ -4,7 +4,14 @@ import asyncio
 
 import pytest
 from pydantic_ai import Agent, CompactionPart, ModelRequest, RunContext
-from pydantic_ai.capabilities import AbstractCapability, Hooks, LocalWorkspace, durable_operation
+from pydantic_ai.capabilities import (
+    AbstractCapability,
+    CompactionThreshold,
+    Hooks,
+    LocalWorkspace,
+    Thinking,
+    durable_operation,
+)
 from pydantic_ai.models.test import TestModel
 from support.deadlines import DEADLINE
 
@@ -110,6 +117,15 @@ def test_an_agent_that_a_hook_calls_inherits_the_workspace_and_is_shown_below_th
     assert run.wait() == '{"look":"first second"}'
     rows = {entry.who: entry for entry in run.chat.entries}
     assert rows["reviewer"].parent == rows["look"].id
+
+
+def test_an_edit_of_a_capabilitys_option_starts_a_try_if_it_changes_a_request(book):
+    def answered(tokens, effort):
+        run = book.start(clerk(CompactionThreshold(tokens=tokens), Thinking(effort)), "go", cell="ask")
+        run.wait(DEADLINE)
+        return run.id
+
+    assert [answered(900, "low"), answered(800, "low"), answered(800, "high")] == ["ask", "ask", "ask--try2"]
 
 
 def test_a_try_reuses_the_calls_of_an_agent_that_runs_after_a_tool(book):

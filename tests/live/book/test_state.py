@@ -9,7 +9,7 @@ from support import planned_agents
 from support.deadlines import DEADLINE
 from support.planned_agents import gates, log, logged, planned_agent
 from support.processes import wait_until
-from support.stateful_agents import note, note_taker, stored_digests
+from support.stateful_agents import note, note_taker, recall, stored_digests
 
 import agentbook
 from agentbook import (
@@ -134,9 +134,13 @@ def test_a_fork_reuses_a_call_only_if_it_starts_from_an_equal_state(book):
     assert other.wait(DEADLINE).endswith("start z b")
 
 
-def test_other_initial_values_start_a_try_and_equal_ones_do_not(book):
-    def start(*notes, plan=("note a + note b", "recall")):
-        return finished(book, note_taker(*plan), cell="ask", state={"notes": list(notes)})
+@pytest.mark.parametrize(("cache", "run_again"), [(True, []), (False, ["note a", "note b", "recall"])])
+def test_other_initial_values_start_a_try_and_equal_ones_do_not(book, cache, run_again):
+    tools = [tool(state_only=True, cache=cache)(declared.function) for declared in (note, recall)]
+
+    def start(*notes):
+        agent = planned_agent("note a + note b", "recall", more=tools)
+        return finished(book, agent, cell="ask", state={"notes": list(notes)})
 
     start("old")
     assert start("old").id == "ask"
@@ -149,7 +153,7 @@ def test_other_initial_values_start_a_try_and_equal_ones_do_not(book):
     book.purge("ask")
     book.purge(second.id)
 
-    assert log == []
+    assert log == run_again
     assert book.get(undone.id).state["notes"] == ["old", "a", "b"]
 
 
