@@ -121,7 +121,9 @@ def test_an_agent_that_a_hook_calls_inherits_the_workspace_and_is_shown_below_th
 
 def test_an_edit_of_a_capabilitys_option_starts_a_try_if_it_changes_a_request(book):
     def answered(tokens, effort):
-        run = book.start(clerk(CompactionThreshold(tokens=tokens), Thinking(effort)), "go", cell="ask")
+        capabilities = [CompactionThreshold(tokens=tokens), Thinking(effort)]
+        model = TestModel(profile={"supports_thinking": True})
+        run = book.start(Agent(model, name="clerk", capabilities=capabilities), "go", cell="ask")
         run.wait(DEADLINE)
         return run.id
 
