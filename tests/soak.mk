@@ -57,7 +57,7 @@ two-notebooks: setup ## Kill two kernels with equal cells at random. No run may 
 	$(MODULE) crash.two_notebooks $(ARGS)
 
 NOTEBOOKS ?= 100
-edited-notebooks: setup ## Edit, run, steer, kill and purge at random in NOTEBOOKS notebooks. SEED repeats one.
+edited-notebooks: setup ## Edit code and data, run, steer and kill at random in NOTEBOOKS notebooks. SEED repeats one.
 	EDITED_NOTEBOOKS=$(NOTEBOOKS) SEED=$(SEED) $(PYTEST) --dist load --timeout 600 $(ARGS) tests/crash/test_edited_notebooks.py
 
 PLANS ?= 100
@@ -113,7 +113,7 @@ THEIR_WARNINGS := -W ignore::DeprecationWarning -W ignore::ResourceWarning
 library-edits: $(LIBRARIES)/.installed ## Kill, rerun and edit an agent of each of twelve libraries in a real kernel.
 	$(WITH_LIBRARIES) -m pytest --timeout 600 -k 'not crewai' $(THEIR_WARNINGS) $(ARGS) \
 	  tests/notebook/library_edits.py tests/live/adapters/library_tools.py tests/live/adapters/test_journaled_requests.py \
-	  tests/live/adapters/test_replayed_streams.py
+	  tests/live/adapters/test_replayed_streams.py tests/notebook/library_edit_table.py
 
 crewai: $(CREWAI)/.installed ## Do the same with CrewAI, and test the core with the lowest version of pydantic.
 	$(CREWAI)/$(SCRIPTS)/python -m pytest --timeout 600 -k 'crewai or not library_edits' $(ARGS) \
