@@ -1,4 +1,4 @@
-"""What the cells of `support.edited_notebooks` import: a model, the count of calls, and traps inside them.
+"""What the cells of `support.edited_notebooks` import: a model, data, the count of calls, and traps inside them.
 
 This module keeps all of its state in files, which outlive a kernel and are no part of an agent's provenance.
 """
@@ -6,8 +6,10 @@ This module keeps all of its state in files, which outlive a kernel and are no p
 import json
 import os
 import signal
+import sqlite3
 import time
 import traceback
+from contextlib import closing
 from pathlib import Path
 
 from agentbook import ToolCall
@@ -20,6 +22,35 @@ TRAP = "trap.json"
 """What happens at the nth arrival at a place: the process is killed, or the call is held while `SPRUNG` exists."""
 
 SPRUNG = "sprung.json"
+
+
+def store_data(folder: Path, *, file: int, database: int, is_down: bool) -> None:
+    """Write what `surcharge` reads. A call in flight never sees half of a file."""
+    with closing(sqlite3.connect(folder / "shop.db")) as connection, connection:
+        connection.execute("create table if not exists surcharge (id primary key, amount)")
+        connection.execute("replace into surcharge values (1, ?)", (database,))
+    draft = folder / "surcharge.draft"
+    draft.write_text("down" if is_down else str(file))
+    draft.replace(folder / "surcharge.txt")
+
+
+def surcharge() -> int:
+    text = Path("surcharge.txt").read_text()
+    if text == "down":
+        raise ConnectionError("The price list is unavailable.")
+    with closing(sqlite3.connect("shop.db")) as connection:
+        return int(text) + connection.execute("select amount from surcharge").fetchone()[0]
+
+
+def calls_in(folder: Path) -> list[list]:
+    path = folder / CALLS
+    lines = path.read_text().splitlines() if path.exists() else []
+    return [json.loads(line) for line in lines]
+
+
+def status_of(order: str, calls: list[list]) -> str:
+    """Return what the agent's own payment changes."""
+    return "settled" if ["effect", f"{order}-goods"] in [call[:2] for call in calls] else "open"
 
 
 def happen(kind: str, *details: object) -> None:
@@ -65,14 +96,16 @@ async def think(request):
     if any(message.role == "user" for message in messages[start + 1 :]):
         return "As you say."
     results = [message.output or "failed" for message in messages[start:] if message.role == "tool"]
-    steps = plan.split()
+    amount = next((result for result in results if isinstance(result, int)), 1)
+    steps = [step.rstrip("?") for step in plan.split() if amount % 2 or not step.endswith("?")]
     if len(results) == len(steps):
         before = f" after {messages[start - 1].text.partition(' after ')[0]}" if start else ""
         return f"{style} {order} ({', '.join(map(str, results))}){before}"
     step = steps[len(results)]
-    if step == "price":
-        return ToolCall("price", {"item": item})
+    if step in ("price", "quote"):
+        return ToolCall(step, {"item": item})
+    if step == "status":
+        return ToolCall(step, {"order": order})
     if step == "helper":
         return ToolCall("helper", {"input": f"{order} {item}"})
-    amount = next((result for result in results if isinstance(result, int)), 1)
     return ToolCall("pay", {"bill": f"{order}-{step}", "amount": amount})

@@ -8,8 +8,11 @@ from dataclasses import replace
 
 import pytest
 from support import tiers
-from support.edited_notebooks import ONLY_READS, Source, User, UserOfVsCode
+from support.deadlines import DEADLINE
+from support.edited_notebooks import ONLY_READS, PAYS_IF_ODD, SEES_ITS_PAYMENT, Source, User, UserOfVsCode
 from support.kernels import Kernel
+
+pytestmark = pytest.mark.timeout(5 * DEADLINE)  # a long series of waits, each with its own deadline
 
 STEPS = 10
 COUNT = int(os.environ.get("EDITED_NOTEBOOKS") or tiers.times(15))
@@ -18,9 +21,11 @@ SEEDS = [int(os.environ["SEED"])] if os.environ.get("SEED") else range(COUNT)
 OPENINGS = [
     (Source(), "run_all"),
     (ONLY_READS, "run_all"),
+    (PAYS_IF_ODD, "change_data"),
     (Source(), "steer"),
     (Source(approve=True), "deny"),
     (Source(), "kill"),
+    (SEES_ITS_PAYMENT, "run_all"),
 ]
 """A steer, a denial or a kill must sometimes come first. Once all bills are paid, any other payment asks anyway."""
 
@@ -49,7 +54,22 @@ def open_notebook(reader, tmp_path):
 def test_a_fresh_book_gives_the_answers_that_are_expected_after_edits(open_notebook):
     source = replace(Source(), rate=3, tax=1, item="milk", plan="helper price goods", helper_plan="fee price")
 
-    assert open_notebook(source).run_all("--wait") == source.answers()
+    first, second, *_ = open_notebook(source).run_all("--wait")
+
+    assert first == "Dear A (Hi A (paid 1, 13), 13, paid 13)"
+    assert second == f"Dear B (Hi B (paid 1, 13), 13, paid 13) after {first}"
+
+
+def test_changed_data_an_outage_and_an_update_keep_the_invariants(open_notebook):
+    user = open_notebook(PAYS_IF_ODD)
+    user.change_data(database=1)  # the amounts become odd, so the payments must ask
+    user.change_data(file=2)  # after the payments, the reads are kept
+    user.change_data(is_down=True)
+    user.edit(is_down=False, style="Hello")
+
+    user.reread()
+
+    user.check_journals()
 
 
 @pytest.mark.rule("a-cell-shows-current-code", "a-try-repeats-no-effect")

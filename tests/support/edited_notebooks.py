@@ -5,18 +5,24 @@ and each order has two bills, which the agent or its sub-agent may pay. An edit 
 
 **A bill is paid only with a permission, which the payment uses up.** Each bill starts with one. A steer or a denial
 takes it away. An approval and Run it again give one for exactly their amount, and ``--again`` for any amount.
+If only data has changed, a payment needs an approval.
+
+**An answer is that of a fresh book, except for the reads that its card names.** The tools read a file, a database, a
+variable and the payments. A result needs no mention if the conversation has the new one on the other side of a payment.
 """
 
 from __future__ import annotations
 
 import json
 import random
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import count
+from typing import NamedTuple
 
-from agents.paying_clerk import CALLS, SPRUNG, TRAP
+from agents.paying_clerk import SPRUNG, TRAP, calls_in, status_of, store_data
 
 from agentbook import Book, Run
 from agentbook.base.ids import first_try, root_of, try_number
@@ -35,19 +41,34 @@ KILL_PLACES = ("effect", "read", "request", "between tries", "after_intent", "af
 
 _SETUP = """
 %load_ext agentbook
+from pathlib import Path
 from agentbook import Agent, sub_agent, tool
-from agents.paying_clerk import happen, think, trap_failpoints
+from agents.paying_clerk import calls_in, happen, status_of, surcharge, think, trap_failpoints
 
 book = %agentbook up
 trap_failpoints()
 """
 
 _TOOLS = """
+def cost(item, reader):
+    amount = len(item) * rate + {tax} + extras["box"] + surcharge()
+    happen("read", reader, item)
+    return amount
+
+
 @tool(read_only=True)
 def price(item: str) -> int:
-    amount = len(item) * rate + {tax}
-    happen("read", item)
-    return amount
+    return cost(item, "price")
+
+
+@tool(read_only=True, cache=True)
+def quote(item: str) -> int:
+    return cost(item, "quote")
+
+
+@tool(read_only=True)
+def status(order: str) -> str:
+    return status_of(order, calls_in(Path()))
 
 
 @tool(replay="unsafe", approve={approve})
@@ -57,16 +78,32 @@ def pay(bill: str, amount: int) -> str:
 """
 
 _AGENTS = """
-helper = Agent("helper", model=think, tools=[price, pay], instructions="{helper_style}: {helper_plan}")
-tools = [price, pay, sub_agent("helper", "Delegate.", helper)]
+helper = Agent("helper", model=think, tools=[price, quote, pay], instructions="{helper_style}: {helper_plan}")
+tools = [price, quote, status, pay, sub_agent("helper", "Delegate.", helper)]
 clerk = Agent("clerk", model=think, tools=tools, instructions="{style}: {plan}")
 """
 
 
+class Step(NamedTuple):
+    """A read, with the result that an answer has for it, or a payment."""
+
+    cell: str
+    tool: str
+    argument: str
+    result: str = ""
+
+
 @dataclass(frozen=True)
 class Source:
-    """All that can be edited. In a plan, ``goods`` and ``fee`` pay the bill of that name."""
+    """All that can be edited, and the data.
 
+    In a plan, ``goods`` and ``fee`` pay the bill of that name. With a question mark, they pay only an odd amount.
+    """
+
+    file: int = 0
+    database: int = 0
+    box: int = 0
+    is_down: bool = False
     rate: int = 2
     item: str = "tea"
     tax: int = 0
@@ -82,39 +119,62 @@ class Source:
 
     def cell(self, name: str, options: str = "") -> str:
         if name == "variables":
-            return f"rate = {self.rate}\nitem = {self.item!r}"
+            return f"rate = {self.rate}\nitem = {self.item!r}\nextras = dict(box={self.box})"
         if name in DEFINITIONS:
             return (_TOOLS if name == "tools" else _AGENTS).format(**vars(self))
         if name == "batch":
-            return f"print(*book.map(clerk, {[f'{row} jam' for row in ROWS]}, name='rows')['output'], sep='\\n')"
+            arguments = f"clerk, {[f'{row} jam' for row in ROWS]}, name='rows', reread={'--reread' in options}"
+            return f"for output in book.map({arguments})['output']: print('row', output)"
         message = f"{CONVERSATION[name]} {getattr(self, name)}"
         if name == "turn":
             return f"%%turn clerk {options}\n{message}"
         return f"%followup {options} {message}"
 
-    def answers(self) -> list[str]:
-        """Compute what a fresh book answers in each cell and row, without any part of agentbook."""
-        texts = [getattr(self, name).format(item=self.item) for name in CONVERSATION]
-        own = [self._answer(self.style, self.plan, *message) for message in zip("ABC", texts, strict=True)]
-        rows = [self._answer(self.style, self.plan, row, "jam") for row in ROWS]
-        return [own[0], f"{own[1]} after {own[0]}", f"{own[2]} after {own[1]}", *rows]
+    def cost(self, item: str) -> str:
+        amount = len(item) * self.rate + self.tax + self.box + self.file + self.database
+        return "failed" if self.is_down else str(amount)
 
-    def _answer(self, style: str, plan: str, order: str, item: str) -> str:
-        results = []
-        amount = 1
+    def steps_of(self, answers: list[str]) -> list[Step]:
+        """Assert that the answers of the cells and rows follow from the results in them, and return their steps.
+
+        This uses no part of agentbook.
+        """
+        messages = [(name, order, getattr(self, name).format(item=self.item)) for name, order in CONVERSATION.items()]
+        messages += [("batch", row, "jam") for row in ROWS]
+        steps: list[Step] = []
+        previous = ""
+        for (cell, order, item), answer in zip(messages, answers, strict=True):
+            results = iter(re.findall(r"(?:\(|, )(\d+|failed|open|settled)", answer))
+            own = self._follow(self.style, self.plan, (cell, order, item), results, steps)
+            expected = f"{own} after {previous}" if cell in ("second", "third") else own
+            assert answer == expected, "the current code gives another answer"
+            previous = own
+        return steps
+
+    def _follow(
+        self, style: str, plan: str, message: tuple[str, str, str], reads: Iterator[str], steps: list[Step]
+    ) -> str:
+        cell, order, item = message
+        results: list[str] = []
         for step in plan.split():
-            if step == "price":
-                amount = len(item) * self.rate + self.tax
-                results.append(str(amount))
+            amount = next((int(result) for result in results if result.isdigit()), 1)
+            if step in ("price", "quote", "status"):
+                results.append(next(reads, "missing"))
+                steps.append(Step(cell, step, order if step == "status" else item, results[-1]))
             elif step == "helper":
-                results.append(self._answer(self.helper_style, self.helper_plan, order, item))
-            else:
+                results.append(self._follow(self.helper_style, self.helper_plan, message, reads, steps))
+            elif amount % 2 or not step.endswith("?"):
                 results.append(f"paid {amount}")
+                steps.append(Step(cell, "pay", order))
         return f"{style} {order} ({', '.join(results)})"
 
 
 ONLY_READS = Source(plan="price helper", helper_plan="price")
+PAYS_IF_ODD = Source(plan="price quote goods?", helper_plan="price")
+SEES_ITS_PAYMENT = Source(plan="status price goods status helper", helper_plan="quote")
 
+_PLANS = ["price goods helper", "helper price goods", "price", "goods price", "price fee goods", "quote goods? price"]
+_DATA = ("file", "database", "box", "is_down")
 _EDITS = {
     "rate": ("variables", [2, 3, 5]),
     "item": ("variables", ["tea", "milk", "oil"]),
@@ -123,13 +183,16 @@ _EDITS = {
     "bank": ("tools", ["north", "south"]),
     "style": ("agents", ["Dear", "Hello", "Yo"]),
     "helper_style": ("agents", ["Hi", "Hey"]),
-    "plan": ("agents", ["price goods helper", "helper price goods", "price", "goods price", "price fee goods"]),
-    "helper_plan": ("agents", ["price fee", "price", "fee price"]),
+    "plan": ("agents", [*_PLANS, PAYS_IF_ODD.plan, SEES_ITS_PAYMENT.plan]),
+    "helper_plan": ("agents", ["price fee", "price", "fee price", "quote fee?"]),
     "turn": ("turn", ["{item}", "coffee"]),
     "second": ("second", ["rice", "salt", "pepper"]),
     "third": ("third", ["{item}", "flour"]),
 }
-_READING_PLANS = {"plan": ["price helper", "helper price price", "price"], "helper_plan": ["price", "price price"]}
+_READING_PLANS = {
+    "plan": ["price helper", "helper price price", "price", "quote helper"],
+    "helper_plan": ["price", "price price", "quote price"],
+}
 
 
 class _Killed(Exception):
@@ -155,12 +218,15 @@ class User:
         self._earlier_sources: list[Source] = []
         self._cells: dict[str, Cell] = {}
         self._permitted: dict[str, int | None] = {}
+        self._approved: set[str] | None = None  # a set while every payment needs an approval
+        self._has_outdated_work = False  # data has changed under an unfinished run
         self._checked = 0
         self._new_rates = count(10)
         self._answered: set[str] = set()
         self._ended: set[str] = set()
         self._purged: set[str] = set()
         self._permit(*CONVERSATION.values(), *ROWS)
+        self._store_data()
 
     def open(self) -> None:
         self.kernel.start()
@@ -174,6 +240,7 @@ class User:
     def act_at_random(self, steps: int) -> None:
         actions = [self.edit, self.edit, self.edit, self.undo, self.run_cell, self.run_all, self.kill, self.kill]
         actions += [self.overtake, self.purge, self.again, self.run_it_again]
+        actions += [self.change_data, self.change_data, self.edit_data, self.outage, self.reread]
         if not self._only_reads:
             actions += [self.approve, self.deny, self.steer]
         for step, action in enumerate(random.Random(self._seed).sample(actions, steps)):
@@ -203,22 +270,104 @@ class User:
         self._execute("agents")
         self._execute(name, self._random.choice(["", "--wait"]))
 
-    def run_all(self, options: str | None = None) -> list[str]:
+    def edit_data(self) -> None:
+        """Change the file, the database or the variable, and run no cell of the agent."""
+        name = self._random.choice(["file", "database", "box"])
+        self.edit(**{name: self._random.choice([value for value in range(4) if value != getattr(self.source, name)])})
+
+    def change_data(self, **values: object) -> None:
+        """Change only data between two executions of all cells."""
+        self._catch_up()
+        with self._only_approved_payments():
+            if values:
+                self.edit(**values)
+            else:
+                self.edit_data()
+            self.run_all(approves=True)
+
+    def outage(self) -> None:
+        """Let the reads fail for a while, during which the user may edit a cell."""
+        self.change_data(is_down=True)
+        self._random.choice([self.edit, self.edit_data, self.run_cell])()
+        self._settle()
+        self.change_data(is_down=False)
+
+    def reread(self) -> None:
+        self._catch_up()
+        is_finished = not self._approvals()
+        with self._only_approved_payments():
+            self._execute_all("--wait --reread", approves=True)
+            self._settle()
+        answers = self.run_all("")
+        if answers and is_finished and self.is_comparable:
+            assert [step for step in self._stale(answers) if step.tool != "status"] == [], "--reread has kept a read"
+
+    def run_all(self, options: str | None = None, *, approves: bool | None = None) -> list[str]:
         """Run all cells twice. Return the answers, unless the user is asked for something."""
         if options is None:
             options = self._random.choice(["", "--wait"])
-        self._execute_all(options)
+        self._resume_outdated_work(options, approves=approves)
+        at_start = self.calls()
+        self._execute_all(options, approves=approves)
         self._settle()
+        first_cells = dict(self._cells)
         before = self.calls()
-        self._execute_all(options)
+        runs = self._ids()
+        self._execute_all(options, approves=approves)
         self._settle()
-        assert self.calls()[len(before) :] == [], "the second Run All has made calls"
+        made = [call for call in self.calls()[len(before) :] if call[:2] != ["read", "price"]]
+        assert made == [], "the second Run All has made calls other than uncached reads"
+        assert self._ids() == runs, "the second Run All has started a try"
         if self._approvals():
             return []
-        answers = [self._cells[name].answer for name in CONVERSATION] + self._cells["batch"].text.splitlines()
-        if self.is_comparable:
-            assert answers == self.source.answers(), "a fresh book has other answers"
+        answers = [self._cells[name].answer for name in CONVERSATION]
+        answers += re.findall(r"^row (.*)", self._cells["batch"].text, re.MULTILINE)
+        for step in self._stale(answers) if self.is_comparable else ():
+            self._note(f"kept: {step}")
+            self._check_named(step, self._cells[step.cell])
+            if step.tool != "status" or step.result != status_of(step.argument, at_start):
+                self._check_named(step, first_cells[step.cell])
         return answers
+
+    def _catch_up(self) -> None:
+        """Execute all edits so far, so that what happens next is caused by no edit."""
+        self._resume_outdated_work("--wait", approves=True)
+        self._execute_all("--wait", approves=True)
+        self._settle()
+
+    def _resume_outdated_work(self, options: str, *, approves: bool | None) -> None:
+        """Unfinished work resumes with its recorded reads, and only the next execution checks it."""
+        if self._has_outdated_work:
+            self._execute_all(options, approves=approves)
+            self._settle()
+            self._has_outdated_work = bool(self._approvals())
+
+    def _stale(self, answers: list[str]) -> list[Step]:
+        """Return the reads that now give another result, unless the other side of a payment has that result."""
+        steps = self.source.steps_of(answers)
+        calls = self.calls()
+        stale = []
+        for index, step in enumerate(steps):
+            if step.tool == "pay":
+                continue
+            now = status_of(step.argument, calls) if step.tool == "status" else self.source.cost(step.argument)
+            payments = [at for at, other in enumerate(steps) if other.tool == "pay"]
+            equal = [at for at, other in enumerate(steps) if other[1:] == (step.tool, step.argument, now)]
+            is_explained = any(min(index, at) < paid < max(index, at) for at in equal for paid in payments)
+            if step.result != now and (step.cell == "batch" or not is_explained):
+                stale.append(step)
+        return stale
+
+    def _check_named(self, step: Step, cell: Cell) -> None:
+        if step.cell == "batch":
+            shown = str([output.content for output in cell.outputs])
+            assert "reread=True" in shown, f"the batch does not say that it has kept {step}"
+            return
+        self._until(lambda: re.search(rf"^    \w+ {CONVERSATION[step.cell]} \(", cell.card, re.MULTILINE))
+        notice = f"`{step.tool}` now (returns|fails)"
+        if step.tool == "quote":
+            notice += "|(Not run again:|reused, including) [^.]*`quote`"
+        assert re.search(notice, cell.card), f"the card does not name {step}:\n{cell.card}"
 
     def approve(self) -> None:
         self._decide_any(approves=True)
@@ -261,7 +410,7 @@ class User:
         place = place or self._random.choice(KILL_PLACES)
         nth = {"between tries": 1, "effect": self._random.randint(1, 2), "after_append": self._random.randint(1, 40)}
         with self._trap(place, kills=True, nth=nth.get(place, self._random.randint(1, 5))), suppress(_Killed):
-            self._edit_rate()
+            self._random.choice([self._edit_rate, self._edit_rate, self.edit_data])()
             self._execute_all("--wait", approves=True)
             self._settle()
         self._note("restart")
@@ -275,6 +424,8 @@ class User:
         edits = [replace(crashed, tax=crashed.tax + 1), replace(crashed, style="Madam"), replace(crashed, bank="east")]
         self.source = self._random.choice([crashed, self._earlier_sources[-1], *edits])
         self._note(f"edit {_difference(crashed, self.source)}")
+        self._store_data()
+        self._has_outdated_work |= not _difference(crashed, self.source).keys().isdisjoint(_DATA)
         self.run_all()
 
     def purge(self) -> None:
@@ -299,20 +450,17 @@ class User:
 
     def run_it_again(self) -> None:
         self.run_all("")
-        reused = [call for call in self._newest().calls() if call.kind == "tool" and call.is_copied]
+        reused = [call for call in self._newest().calls() if call.name == "pay" and call.is_copied]
         if not reused:
             return
         call = self._random.choice(reused)
         self._note(f"run {call.position} again: {call.name} {call.input}")
-        if call.name == "pay":
-            self._permitted.setdefault(call.input["bill"], call.input["amount"])
+        self._permitted.setdefault(call.input["bill"], call.input["amount"])
         reply = ask(self.kernel, self._cells["turn"].chat, type="run_again", position=call.position)
         assert reply["type"] == "done", reply
 
     def calls(self) -> list[list]:
-        path = self.kernel.folder / CALLS
-        lines = path.read_text().splitlines() if path.exists() else []
-        return [json.loads(line) for line in lines]
+        return calls_in(self.kernel.folder)
 
     def check_journals(self) -> None:
         for run in self._runs():
@@ -329,8 +477,18 @@ class User:
         changed = _difference(self.source, source)
         self._note(f"edit {changed}")
         self.source = source
+        self._store_data()
+        if not changed.keys().isdisjoint(_DATA):
+            self._has_outdated_work |= bool(self._approvals())
+        if "box" in changed:
+            assert not self.kernel.execute(f"extras['box'] = {source.box}", cellId="scratch").errors
         for name in changed:
-            self._execute(_EDITS[name][0])
+            if name in _EDITS:
+                self._execute(_EDITS[name][0])
+
+    def _store_data(self) -> None:
+        source = self.source
+        store_data(self.kernel.folder, file=source.file, database=source.database, is_down=source.is_down)
 
     def _execute_all(self, options: str, *, approves: bool | None = None) -> None:
         self._note(f"Run All {options}")
@@ -433,6 +591,8 @@ class User:
         if approves:
             if self._permitted.get(bill, 0) is not ANY_AMOUNT:
                 self._permitted[bill] = item.input["amount"]
+            if self._approved is not None:
+                self._approved.add(bill)
             run.approve(item.subject)
         else:
             self._permitted.pop(bill, None)
@@ -447,8 +607,15 @@ class User:
         for _, bill, amount, _ in payments[self._checked :]:
             self._note(f"  -> {bill} is paid: {amount}")
             assert bill in self._permitted, f"{bill} was paid without a permission"
+            assert self._approved is None or bill in self._approved, f"{bill} was paid after no edit, unasked"
             assert self._permitted.pop(bill) in (amount, ANY_AMOUNT), f"{bill} was permitted with another amount"
         self._checked = len(payments)
+
+    @contextmanager
+    def _only_approved_payments(self) -> Iterator[None]:
+        self._approved = set()
+        yield
+        self._approved = None
 
     @property
     def _is_sprung(self) -> bool:
