@@ -308,9 +308,9 @@ export class Card {
   }
 
   showState() {
-    const { state, tone, since, recorded, ended } = this.frame;
+    const { state, tone, since, recorded } = this.frame;
     const [first, ...more] = state.split(" · ");
-    const ago = recorded && (Date.now() - Date.parse(ended) < 60_000 ? "just now" : `${age(ended, Date.now())} ago`);
+    const ago = recorded && (Date.now() - Date.parse(recorded) < 60_000 ? "just now" : `${age(recorded, Date.now())} ago`);
     this.state.className = `ab-state ab-tone-${tone}`;
     this.state.setAttribute("aria-live", recorded ? "off" : "polite");
     const label = [ago ? `${first} ${ago}` : first, ...more].join(" · ");

@@ -5,6 +5,7 @@ import { bdi, inert, make } from "./dom.js";
 
 const OTHER_EFFECTS = "Only other tries made these calls. Nothing was undone.";
 const DISMISS = "Removes the call from this list. New calls then no longer need an approval because of it.";
+const UPDATE = "Starts a try in which every read runs again, even a cached one. Effects are not repeated.";
 
 export class Tries {
   // `root` belongs in the card's header, `bar` and `comparison` below that, and `effects` below the conversation.
@@ -29,8 +30,10 @@ export class Tries {
     this.newest = this.link("Show the newest", "show_newest");
     this.fork = this.link("Show the fork", "show_fork");
     this.back = this.link("Back to the original", "show_original");
+    this.update = this.link("Update", "update");
+    Object.assign(this.update, { className: "ab-update", title: UPDATE });
     this.notice = make("div", { role: "status" });
-    this.bar = make("div", { class: "ab-bar ab-news", hidden: true }, this.notice, this.newest, this.fork, this.back, this.compare);
+    this.bar = make("div", { class: "ab-bar ab-news", hidden: true }, this.notice, this.update, this.newest, this.fork, this.back, this.compare);
     this.effects = make("div", { class: "ab-other-effects", role: "group", "aria-label": "Calls of other tries", hidden: true });
   }
 
@@ -65,21 +68,22 @@ export class Tries {
   /** @param {ab.Frame} frame @param {Partial<ab.Frame>} before */
   show(frame, before) {
     const differs = (read) => !before.title || JSON.stringify(read(frame)) !== JSON.stringify(read(before));
-    const { lead, news, original, fork, tries } = frame;
+    const { lead, news, original, fork, tries, reads } = frame;
     this.tries = tries;
     this.root.hidden = !tries;
     if (tries && differs((each) => each.tries)) this.showPosition(tries);
-    if (differs((each) => [each.lead, each.news, each.tries?.html])) {
-      this.notice.replaceChildren(make("b", {}, lead), ` ${news} `, ...inert(tries?.html ?? ""));
+    if (differs((each) => [each.lead, each.news, each.reads, each.tries?.html])) {
+      this.notice.replaceChildren(make("b", {}, lead), ` ${news} `, ...inert(`${reads?.html ?? ""} ${tries?.html ?? ""}`));
     }
     if (differs((each) => [each.tries?.effects, each.tries?.more_effects])) this.showEffects(tries);
     this.compare.textContent = tries?.compare ?? "Compare";
     this.compare.hidden = !original && !tries?.compare;
     this.newest.hidden = !tries?.is_outdated;
+    this.update.hidden = !frame.update;
     this.fork.hidden = !fork;
     this.back.hidden = !original;
     this.bar.classList.toggle("ab-why", !lead && !news);
-    this.bar.hidden = !(lead || news || fork || tries?.html || tries?.compare);
+    this.bar.hidden = !(lead || news || fork || reads?.html || tries?.html || tries?.compare);
     if (differs((each) => [each.state, each.ended])) this.showComparison(!this.comparison.hidden && !this.compare.hidden);
   }
 

@@ -203,7 +203,7 @@ declare namespace ab {
     tone: string;
     since: string | null;
     ended: string | null;
-    recorded: boolean;
+    recorded?: string;
     is_finished: boolean;
     summary: string;
     lead: string;
@@ -214,6 +214,8 @@ declare namespace ab {
     tab: string;
     fork: string | null;
     tries: TryNote | null;
+    reads?: { html: string };
+    update?: boolean;
   }
 
   interface Chat {

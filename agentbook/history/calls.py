@@ -15,6 +15,7 @@ from agentbook.base.state.values import Changes, StoredValue
 from agentbook.base.usage import amounts
 from agentbook.durable.journal.records import (
     ErrorInfo,
+    Finding,
     InputPlaced,
     Record,
     Replay,
@@ -385,6 +386,12 @@ class Call:
     def changed(self) -> list[str]:
         """The names of the variables and files that the call created, changed or deleted. See `Run.state_at`."""
         return list(self.end.changed) if self.end else []
+
+    @property
+    def kept(self) -> Finding | None:
+        """``changed`` or ``fails`` if a try ran this read again, and recorded the earlier result all the same."""
+        record = self.end.record if self.end else None
+        return record.kept if isinstance(record, ToolResult | StepValue) else None
 
     @property
     def uses_state(self) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from agentbook.base.notices import echo
 from agentbook.book import Book, Run, tries
@@ -54,6 +54,11 @@ class CellAgent:
             echo(f"Run {run.run} is unfinished, so --reread has no effect. Run the cell again once it has answered.")
         self.verdict = core.service.call(check, core, now, self.code, message.request_id)
         return list(self.verdict.changes)
+
+    def skip_check(self, run: RunSnapshot, message: str) -> None:
+        """Note that ``--keep`` has left the answer to a message unchecked, if there is such an answer."""
+        code = replace(self.code, why_no_check="the cell has --keep")
+        self.verdict = self.book.core.service.call(check, self.book.core, run, code, message)
 
     def first_try(self, run_id: str, opening: Opening) -> Run:
         return self._start(run_id, opening, self.code.first_try())

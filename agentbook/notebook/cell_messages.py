@@ -167,6 +167,9 @@ class CellMessage:
             self._report_if_edited(recorded, received)
             is_missing = self.rerun == "current" and is_of_turn(snapshot_of(self.run))
             checked = Checked(why_not="this kernel does not have the agent. Run its cell") if is_missing else None
+            if self.rerun == "keep" and self.agent is not None:
+                self.agent.skip_check(snapshot_of(self.run), recorded)
+                checked = self.agent.verdict.checked
             return replace(self._card(recorded, "finished"), checked=checked)
         is_edited = plain_id(recorded) != self._id or self._is_edited(recorded, received)
         run = snapshot_of(self.run)

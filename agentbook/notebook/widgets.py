@@ -32,7 +32,7 @@ from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.reloading import outdated_tools
 from agentbook.base import system
 from agentbook.base.errors import AgentbookError, RunNotFound, UsageError
-from agentbook.base.ids import first_try, try_number
+from agentbook.base.ids import OPENING, first_try, try_number
 from agentbook.base.notices import NO_TYPESETTING
 from agentbook.base.settings import Settings, VisitorRight
 from agentbook.book import Book, Run
@@ -395,7 +395,7 @@ class CardWidget(LiveWidget):
         self._messages: dict[str, str | None] = {}  # the exchange that the card has shown of each run
         self._forks: dict[str, str] = {}  # the latest fork that the card has made of each run
         self._running_again = asyncio.Lock()
-        self._run_again: tuple[str, str] | None = None  # the position of the call, and the try that it has started
+        self._run_again: tuple[str, str] | None = None  # the call or the message, and the try that it has started
         if isinstance(card, Book):
             return
         self._present(card)
@@ -514,7 +514,12 @@ class CardWidget(LiveWidget):
         frame = replace(frame, fork=self._forks.get(card.run.id))
         if self._right != "run":  # the author has displayed the fork, and not its original
             frame = replace(frame, original=None)
-        return for_execution(frame, card.found, self._made, tab=card.tab, checked=card.checked)
+        events = (self._views.live.history.event_at(row.seq) for row in reversed(chat.rows))
+        last = next((event.at for event in events if event), None)
+        frame = for_execution(frame, card.found, self._made, tab=card.tab, checked=card.checked, last=last)
+        is_newest = frame.tries is None or frame.tries.newest == card.run.id
+        may_update = self._right == "run" and is_newest and frame.is_finished
+        return replace(frame, update=may_update and frame.reads is not None and frame.reads.may_be_outdated)
 
     def _present(self, card: RunCard) -> None:
         self._card = card
@@ -544,7 +549,9 @@ class CardWidget(LiveWidget):
         reply = chat_display.done(request)
         run = self._card.run
         if kind == "run_again":
-            await self._run_call_again(str(message.get("position")))
+            await self._try_again(str(message.get("position")), reread=False)
+        elif kind == "update":
+            await self._try_again(self._card.message or OPENING, reread=True)
         elif kind == "show_try":
             await self._show_try(str(message.get("run")))
         elif kind == "show_newest":
@@ -593,17 +600,17 @@ class CardWidget(LiveWidget):
             return  # another view of the card was faster
         run = Run(self._card.run.book, other)
         await asyncio.to_thread(lambda: run.status)  # raises if the run is gone
-        await self._switch_to(replace(self._card, run=run, found=None, message=self._messages.get(other)))
+        await self._switch_to(replace(self._card, run=run, found=None, checked=None, message=self._messages.get(other)))
 
-    async def _run_call_again(self, position: str) -> None:
-        """Start a try that executes a reused call again, and show it. A repeated request starts no other."""
+    async def _try_again(self, at: str, *, reread: bool) -> None:
+        """Start a try as `Starter.start_again` does, and show it. A repeated request starts no other."""
         async with self._running_again:
             run = self._card.run
-            if self._run_again == (position, run.id):
+            if self._run_again == (at, run.id):
                 return
-            started = await asyncio.to_thread(_start_again, run, position)
-            self._run_again = (position, started.id)
-            await self._switch_to(replace(self._card, run=started, found="new"))
+            started = await asyncio.to_thread(_start_again, run, at, reread=reread)
+            self._run_again = (at, started.id)
+            await self._switch_to(replace(self._card, run=started, found="new", checked=None))
 
     async def _switch_to(self, card: RunCard) -> None:
         if self.comm is None:
@@ -728,7 +735,7 @@ def _agents_of(book: Book, run: RunSnapshot) -> list[BaseAgent]:
     return [agent for agent in dict.fromkeys(found) if isinstance(agent, BaseAgent)]
 
 
-def _start_again(run: Run, position: str) -> Run:
+def _start_again(run: Run, at: str, *, reread: bool) -> Run:
     core = run.book.core
     snapshot = core.service.call(storage.require, core.connection, run.id).snapshot
     agents = _agents_of(run.book, snapshot)
@@ -739,7 +746,7 @@ def _start_again(run: Run, position: str) -> Run:
         agents = [agent for agent in agents if not CurrentCode.of(agent).edits_since(snapshot)]
     if not agents:
         raise UsageError(f"Several agents are named `{name}`, and none is this try's. Run its cell, and retry.")
-    return Run(run.book, Starter(core).start_again(run.id, agents[-1], position))
+    return Run(run.book, Starter(core).start_again(run.id, agents[-1], at, reread=reread))
 
 
 def _tell_earlier_tries(run: Run) -> None:

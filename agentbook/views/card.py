@@ -12,6 +12,7 @@ from typing import Literal
 from agentbook.durable.calls.rereads import Checked
 from agentbook.durable.journal.records import TERMINAL
 from agentbook.views import words
+from agentbook.views.reads import ReadsLine, reads_line
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.tries import TryNote
 
@@ -35,11 +36,12 @@ class Frame:
         eventful: whether the run was taken over, halted or failed. The plain-text copy then includes the timeline.
         stop: whether to offer the "Stop" button, which ends the answer and keeps the conversation.
         cancel: whether to offer the "Cancel run" button.
-        recorded: whether the run had ended before this execution of the cell, and nothing has run since.
+        recorded: the time of the answer, if that is from before this execution of the cell.
         original: the id of the run of which this one is a fork.
         fork: the id of the latest fork that the card has made of this run.
         is_finished: whether the last exchange has finished. The card then grows until all of it is in sight.
         tries: set if the run is one of several tries.
+        update: whether to offer the "Update" button beside the line on `reads`.
     """
 
     title: str = ""
@@ -55,11 +57,13 @@ class Frame:
     eventful: bool = False
     stop: bool = False
     cancel: bool = False
-    recorded: bool = False
+    recorded: str | None = None
     original: str | None = None
     fork: str | None = None
     is_finished: bool = False
     tries: TryNote | None = None
+    reads: ReadsLine | None = None
+    update: bool = False
 
 
 def frame_of(timeline: Timeline, *, asks: Sequence[str], explained: bool, last: str) -> Frame:
@@ -92,21 +96,29 @@ def frame_of(timeline: Timeline, *, asks: Sequence[str], explained: bool, last: 
     )
 
 
-def for_execution(frame: Frame, found: Found | None, at: str, *, tab: TabName, checked: Checked | None = None) -> Frame:
+def for_execution(
+    frame: Frame, found: Found | None, at: str, *, tab: TabName, checked: Checked | None = None, last: str | None = None
+) -> Frame:
     """Adapt a card's notice to the state in which the cell `found` the run, when it was executed `at` (RFC 3339).
 
     Args:
         checked: what the cell has found when it checked the recorded answer.
+        last: the time of the last record that the card shows. A later one makes `checked` obsolete.
     """
     if found == "purged":
         return replace(frame, lead="", news=words.PURGED)
     frame = replace(frame, tab=tab)
     if frame.original is not None or (frame.tries and frame.tries.is_outdated):
         return frame
+    tries = frame.tries and replace(frame.tries, is_recorded=True)
+    if checked is not None:
+        if not frame.is_finished or last is None or last > at:
+            return frame
+        reads = reads_line(checked, is_recorded=True)
+        return replace(frame, lead="", news=words.RECORDED_RESULT, recorded=last, tries=tries, reads=reads)
     if found == "finished" and frame.ended is not None and frame.ended <= at:
-        tries = frame.tries and replace(frame.tries, is_recorded=True)
-        news = words.RECORDED_RESULT if checked is None else f"This is the recorded result. {checked.line()}"
-        return replace(frame, lead="", news=news, recorded=bool(frame.ended), tries=tries)
+        news = f"{words.RECORDED_RESULT} Nothing was executed or paid for again."
+        return replace(frame, lead="", news=news, recorded=frame.ended, tries=tries)
     if found == "taken_up" and not frame.eventful:
         return replace(frame, lead="Resumed.", news="This run was started earlier. Completed calls are not repeated.")
     return frame

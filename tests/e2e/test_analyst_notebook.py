@@ -47,7 +47,7 @@ def test_the_analyst_is_edited_twice_restarted_and_shared(lab, open_notebook, br
 
     page.restart()
     run_all(page)
-    expect(card).to_contain_text("Nothing was executed")
+    expect(card).to_contain_text("This is the recorded result")
     expect(page.cell("second.state")).to_contain_text("groups")
     page.shut_down()
 

@@ -159,6 +159,78 @@ def test_a_try_is_compared_runs_a_call_again_and_lists_the_effects_of_others(ope
     expect(card.locator(".ab-other-effects")).to_be_hidden()
 
 
+SHOP = """
+prices = {"lamp": 10}
+orders = []
+
+@tool(read_only=True, cache=True)
+def search(item: str):
+    return prices[item]
+
+@tool(read_only=True)
+def stock(item: str):
+    return 3 - len(orders)
+
+@tool(read_only=True)
+def shipping(item: str):
+    return "2 days"
+
+@tool(replay="unsafe")
+def order(item: str):
+    orders.append(item)
+    return "ordered"
+
+async def shopping(request):
+    results = [message.output for message in request.messages if message.role == "tool"]
+    if not results:
+        return [ToolCall(name, {"item": "lamp"}) for name in ("search", "stock", "shipping")]
+    if len(results) == 3 and request.messages[0].content.startswith("Order"):
+        return ToolCall("order", {"item": "lamp"})
+    return f"The lamp costs {results[0]}, and {results[1]} are in stock."
+
+shop = Agent("shop", model=shopping, tools=[search, stock, shipping, order])
+"""
+
+
+def test_a_recorded_card_says_what_was_checked_and_update_reads_again(open_cells, shoot):
+    def look(name):
+        assert page.violations(card) == []
+        shoot(card, f"edit-loop-{name}")
+
+    page = open_cells(SHOP, "%%turn shop --wait\nAsk for it", "%%turn shop --wait\nOrder it", 'prices["lamp"] = 12')
+    page.page.set_viewport_size({"width": 1300, "height": 3000})
+    page.run_cell("%load_ext")
+    page.run_cell("async def shopping")
+    card = page.chat("Ask for it")
+    line = card.locator(".ab-news")
+    page.run_cell("Ask for it")
+    expect(card.locator(".ab-agent")).to_contain_text("costs 10")
+    page.run_cell("Ask for it")
+    expect(line).to_contain_text("Checked: stock and shipping returned the same. Not run again: search.")
+    expect(card.locator(".ab-state")).to_contain_text("finished just now")
+    look("checked")
+
+    card = page.chat("Order it")
+    page.run_cell("Order it")
+    expect(card.locator(".ab-agent")).to_contain_text("costs 10, and 3 are in stock")
+    page.run_cell('prices["lamp"] = 12')
+    page.run_cell("Order it")
+    expect(card.locator(".ab-stale")).to_contain_text("stock now returns something else")
+    expect(card.locator(".ab-how-to")).to_be_hidden()
+    look("kept")
+    page.theme("Dark")
+    look("kept-dark")
+    page.theme("Light")
+
+    card.get_by_role("button", name="Update").dblclick()
+    expect(card.locator(".ab-agent")).to_contain_text("costs 12, and 2 are in stock")
+    expect(card.locator(".ab-news button:visible")).to_have_text(["Compare with try 1"])
+    page.run_cell("Order it")
+    expect(card.locator(".ab-checked")).to_contain_text("stock and shipping returned the same")
+    expect(card.locator(".ab-top")).to_contain_text("try 2 of 2")
+    look("updated")
+
+
 def test_halted_runs_are_cancelled_in_their_card_or_together(open_cells, shoot):
     readers = """
 def refuses(request):

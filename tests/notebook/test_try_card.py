@@ -1,4 +1,4 @@
-"""The live card of a try in a kernel: Run it again, the switch between tries, and the card of a replaced try."""
+"""The live card of a try in a kernel: Run it again, the check and Update, and the switch between tries."""
 
 from __future__ import annotations
 
@@ -80,6 +80,110 @@ def test_the_card_of_an_edited_follow_up_keeps_to_its_exchange_in_other_tries(ke
     ask(kernel, card, type="show_try", run=shown["frame"]["tries"]["previous"])
 
     assert answers(chat(kernel, card, "completed")) == ["sent secnod"]
+
+
+SHOP = """
+prices = {"lamp": 10, "desk": 20}
+
+@tool(read_only=True, cache=True)
+def search(item: str) -> str:
+    return f"{item} {prices[item]}"
+
+@tool(read_only=True)
+def stock(item: str) -> str:
+    return "plenty"
+
+async def shopping(request):
+    last = request.messages[-1]
+    if last.role == "tool":
+        return request.messages[-2].output
+    return [ToolCall("search", {"item": last.content}), ToolCall("stock", {"item": last.content})]
+
+shop = Agent("shop", model=shopping, tools=[search, stock])
+"""
+CHECKED = "This is the recorded result. Checked: `stock` returned the same. Not run again: `search`."
+
+
+def frame_of(kernel, card):
+    return ask(kernel, card, type="snapshot")["chat"]["frame"]
+
+
+@pytest.mark.rule("a-card-says-what-was-checked")
+@pytest.mark.parametrize("option", ["", "--conversation"])
+def test_each_exchange_says_what_was_checked_until_it_continues(kernel, option):
+    def execute(more=""):
+        opening = kernel.execute(f"%%turn shop --wait {option} {more}\nlamp", cellId=f"checked {option}")
+        return opening, kernel.execute(f"%followup --wait {more} desk", cellId=f"checked later {option}")
+
+    kernel.execute(SHOP)
+    assert not any("recorded" in cell.card for cell in execute())
+
+    for cell in execute("--keep"):
+        assert "⚠ Not checked, because the cell has --keep." in cell.card
+    opening, later = execute()
+    for cell in (opening, later):
+        assert cell.card.splitlines()[0].endswith(" UTC")
+        assert cell.card.splitlines()[1] == CHECKED
+        assert {"recorded", "reads", "update"} <= set(frame_of(kernel, cell.chat))
+
+    ask(kernel, later.chat, type="say", mode="follow_up", text="lamp", request=f"typed{option}")
+    kernel.until(lambda: len(answers(ask(kernel, later.chat, type="snapshot")["chat"])) == 2)
+    assert not {"recorded", "reads", "update"} & set(frame_of(kernel, later.chat))
+    assert "reads" in frame_of(kernel, opening.chat)
+
+
+@pytest.mark.rule("update-reads-again")
+def test_update_starts_one_try_from_the_cards_message_which_the_cell_then_shows(kernel):
+    def execute():
+        opening = kernel.execute("%%turn shop --wait\nlamp", cellId="updated")
+        return opening, kernel.execute("%followup --wait desk", cellId="updated later")
+
+    kernel.execute(SHOP)
+    execute()
+    kernel.execute("prices.update(lamp=11, desk=21)")
+    opening, later = execute()
+
+    kernel.send(later.chat, {"type": "update", "id": "first click"})
+    assert ask(kernel, later.chat, type="update")["type"] == "done"
+
+    kernel.until(lambda: answers(ask(kernel, later.chat, type="snapshot")["chat"]) == ["desk 21"])
+    frame = chat(kernel, later.chat, "completed")["frame"]
+    assert (frame["tries"]["count"], frame["news"], "update" in frame) == (2, "", False)
+    assert "is an earlier try" in ask(kernel, opening.chat, type="update")["message"]
+    kernel.until(lambda: "update" not in frame_of(kernel, opening.chat))
+    opening, later = execute()
+    assert (opening.answer, later.answer) == ("lamp 10", "desk 21")
+    assert "try 2 of 2" in later.card
+    assert CHECKED in later.card
+
+
+def test_a_reused_read_is_named_and_offers_update_instead_of_run_it_again(kernel):
+    kernel.execute(SHOP)
+    kernel.execute("%%turn shop --wait\nlamp", cellId="reused")
+    kernel.execute(SHOP.replace("tools=", "instructions='Be brief.', tools="))
+
+    cell = kernel.execute("%%turn shop --wait\nlamp", cellId="reused")
+
+    assert "1 call was reused, including `search`." in cell.card
+    assert frame_of(kernel, cell.chat)["update"]
+    assert "again" not in ask(kernel, cell.chat, type="panel", position="1.1")
+
+
+def test_update_gives_the_python_tool_its_current_values(kernel):
+    kernel.execute(
+        "from agentbook import python_tool\nnumbers = [1]\n"
+        "script = ScriptedModel([ToolCall('python', {'code': 'sum(numbers)'}), lambda r: r.messages[-1].output])\n"
+        "coder = Agent('coder', model=script, tools=[python_tool(numbers=numbers, approve=False)])"
+    )
+    for _ in range(2):
+        cell = kernel.execute("%%turn coder --wait\nadd", cellId="python")
+    assert "Not run again: `python`. To update, use --reread" in cell.card
+    kernel.execute("numbers.append(41)")
+
+    ask(kernel, cell.chat, type="update")
+
+    assert "42" in answers(chat(kernel, cell.chat, "completed"))[0]
+    assert "try 2 of 2" in kernel.execute("%%turn coder --wait\nadd", cellId="python").card
 
 
 def run_all(kernel, name: str, *follow_ups: str) -> list[str]:

@@ -38,6 +38,7 @@ from agentbook.base.state.values import StoredValue
 from agentbook.book.sampling.sample_counts import Explanation
 from agentbook.crashlab.trials import CallCounts, Exploration, Trial
 from agentbook.crashlab.tutorial import fence
+from agentbook.durable.calls.rereads import Checked
 from agentbook.notebook.widgets import RunCard
 
 
@@ -155,6 +156,7 @@ VIEWS = [
     ("", "display(forgery, forgery.chat)", [SNAPSHOT, PANELS[1], SLIDER]),
     ("RecordedState", "display(kept.state, forgery.state)", []),
     ("RunCard", "RunCard(asking)", [SNAPSHOT, *TABS]),
+    ("", "RunCard(done, checked=Checked((EVIL,), {EVIL: 'fails'}, {EVIL: 'safe'}, EVIL))", [SNAPSHOT]),
     ("", "display(coding, coding.chat)", [SNAPSHOT]),
     ("", "second_try('held', approved=False)", [SNAPSHOT]),
     ("", "second_try('approved', approved=True)", [SNAPSHOT]),

@@ -161,8 +161,9 @@ class CardPresenter:
         if not (self._runs_again and is_reused and tries and tries.is_newest):
             return {}
         code = code_of(call)
-        only_reads = call.replay != "unsafe" and (call.kind != "tool" or (code is not None and code.read_only))
-        return {"again": "read" if only_reads else "effect"}
+        if call.kind == "tool" and code is not None and code.read_only:
+            return {}  # the card offers "Update"
+        return {"again": "effect" if call.kind == "tool" or call.replay == "unsafe" else "read"}
 
     def _send_all(self, changes: list[Message]) -> None:
         for change in changes:

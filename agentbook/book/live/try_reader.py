@@ -10,10 +10,11 @@ from pydantic import JsonValue
 
 from agentbook.agents.worker.interceptors import load_calls
 from agentbook.agents.worker.tries import EARLIER_TRY, already_called
-from agentbook.agents.worker.try_ledger import Ledger
+from agentbook.agents.worker.try_ledger import Ledger, code_of
 from agentbook.base import codec
 from agentbook.base.ids import CELL_REQUEST, OPENING, try_id, try_number
 from agentbook.book.tries import OtherEffect, Reuse, reuse_of, tries_among
+from agentbook.durable.calls.rereads import Checked, WhyNotRun, why_kept
 from agentbook.durable.journal.approval_requests import argument_lines, key_of_approval, name_in
 from agentbook.durable.journal.records import Question
 from agentbook.durable.runs import storage
@@ -136,6 +137,7 @@ class _Comparer:
             known=frozenset(previous),
             changes=await self._changes(facts),
             reused={message: sum(map(_is_reused, exchange)) for message, exchange in own.items()},
+            reads={None: _reads(calls), **{message: _reads(exchange) for message, exchange in own.items()}},
             reused_within=Counter(
                 call.position.partition("/")[0] for call in calls if call.parent and _is_reused(call)
             ),
@@ -263,7 +265,18 @@ def _remark(call: Call, reuse: Reuse) -> str:
         remarks.append(f"It ran with arguments that you edited: {visible(', '.join(argument_lines(changes)), 400)}.")
     if call.source in reuse.edited_effects:
         remarks.append(words.edited_effect(call.name))
+    if call.kept:
+        remarks.append(why_kept(visible(call.name, 60), call.kept).replace("`", ""))
     return " ".join(remarks)
+
+
+def _reads(calls: Sequence[Call]) -> Checked:
+    """Return the reads whose results come from an earlier try. One that has run again is not copied."""
+    not_run: dict[str, WhyNotRun] = {}
+    for call in calls:
+        if call.kind == "tool" and call.is_copied and (code := code_of(call)) and code.read_only:
+            not_run[call.name] = "cached"
+    return Checked(kept={call.name: call.kept for call in calls if call.kept}, not_run=not_run)
 
 
 def _is_reused(call: Call) -> bool:

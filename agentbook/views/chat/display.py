@@ -13,8 +13,8 @@ The HTML has no scripts and loads nothing. All text from models, tools and users
 
 The commands are those of `book/live/chat_actions.py`. A command for a halt carries its ``subject`` and ``since``, so
 that a duplicate cannot resolve the next halt. A notebook's card also accepts these, after which all its views get a
-snapshot of another run: ``show_try`` with the ``run`` of a try, ``show_newest``, ``show_original``, ``show_fork``, and
-``run_again`` with the ``position`` of a reused call. Only then does that call's panel have ``again``.
+snapshot of another run: ``show_try`` with the ``run`` of a try, ``show_newest``, ``show_original``, ``show_fork``,
+``update``, and ``run_again`` with the ``position`` of a reused call. Only then does its panel have ``again``.
 
 The reply to ``compare`` has the ``comparison`` with the previous try or a fork's original, as HTML. The reply to
 ``edit`` has the ``field`` of an entry's value, and the reply to ``fork`` has the fork's ``run``, which the card shows.
@@ -147,7 +147,8 @@ def _html_top(frame: Frame) -> str:
     )
     if frame.tries:
         top += f'<span class="ab-tries">{frame.tries.position}</span> '
-    top += f'<span class="ab-state ab-tone-{frame.tone}">● {escape(frame.state)}</span>'
+    state = words.joined(frame.state, frame.recorded and words.instant(frame.recorded))
+    top += f'<span class="ab-state ab-tone-{frame.tone}">● {escape(state)}</span>'
     return f'<div class="ab-top">{top}</div>'
 
 
@@ -160,6 +161,8 @@ def _html_news(frame: Frame, *, advises_rerun: bool) -> str:
     if advises_rerun and frame.ended is None and frame.tone != "ok":
         sentences.append(words.SAVED_BEFORE_END)
     kind = "ab-news" if sentences else "ab-news ab-why"
+    if frame.reads and frame.reads.html:
+        sentences.append(frame.reads.html)
     if frame.tries and frame.tries.html:
         sentences.append(frame.tries.html)
     if not sentences:
@@ -416,8 +419,10 @@ def render_text(chat: Chat) -> str:
     head = chat.head
     tries = chat.frame.tries
     position = tries.position if tries else None
-    lines = [words.joined(chat.frame.title, chat.frame.agent, position, head.headline, head.check)]
-    news = f"{chat.frame.lead} {chat.frame.news}".strip()
+    recorded = chat.frame.recorded and words.instant(chat.frame.recorded)
+    lines = [words.joined(chat.frame.title, chat.frame.agent, position, head.headline, head.check, recorded)]
+    reads = chat.frame.reads.text if chat.frame.reads else ""
+    news = " ".join(filter(None, [chat.frame.lead, chat.frame.news, reads]))
     if news:
         lines.append(news)
     if tries:

@@ -12,6 +12,7 @@ from agentbook.views.card import Frame
 from agentbook.views.chat.asks import approval, with_position
 from agentbook.views.chat.display import Chat
 from agentbook.views.chat.types import Ask, Box, Entry
+from agentbook.views.reads import reads_line
 from agentbook.views.tries import TryFacts
 
 OPENING = ids.OPENING
@@ -94,7 +95,9 @@ def _with_note(chat: Chat, message: str | None) -> Chat:
     if chat.tries is None:
         return chat
     is_idle = chat.frame.tone != "busy" and not chat.asks
-    return replace(chat, frame=replace(chat.frame, tries=chat.tries.note(message, is_idle=is_idle)))
+    note = chat.tries.note(message, is_idle=is_idle)
+    reads = None if note.is_outdated else reads_line(note.reads, is_recorded=False)
+    return replace(chat, frame=replace(chat.frame, tries=note, reads=reads))
 
 
 def _exchange_of(chat: Chat, message: str) -> Exchange:

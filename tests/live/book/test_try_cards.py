@@ -14,9 +14,11 @@ from agentbook.book.live.chat_actions import act
 from agentbook.book.live.fork_actions import compare_with_other
 from agentbook.book.live.presenters import RunViews, read_now
 from agentbook.book.starting import Starter
+from agentbook.durable.calls.rereads import Checked
 from agentbook.durable.runs.snapshots import Why
 from agentbook.views.chat.display import render_html
 from agentbook.views.chat.exchanges import exchange_of
+from agentbook.views.reads import reads_line
 from agentbook.views.tries import TryNote
 
 
@@ -128,6 +130,34 @@ def test_an_edited_effect_says_that_it_keeps_its_result(book):
     assert "read_only=True" in render_html(card(second))
 
 
+@pytest.mark.rule("a-kept-read-is-reported")
+def test_a_try_that_keeps_a_changed_read_says_so_in_its_line_its_row_and_the_log(book, caplog):
+    answered(book, planned_agent("read", "mail a"))
+
+    second = answered(book, planned_agent("read", "mail a", style="Be brief."))
+
+    assert [call.name for call in second.calls() if call.kept == "changed"] == ["read"]
+    line = str(card(second)).splitlines()[1]
+    assert line.startswith("⚠ `read` now returns something else.")
+    assert "--reread" in line
+    assert "\n      read now returns something else." in str(card(second))
+    assert "⚠ <code>read</code> now returns" in render_html(card(second, OPENING))
+    (notice,) = [message for message in caplog.messages if "reread=True" in message]
+    assert notice.startswith("Run ask--try2: `read` now returns something else.")
+
+
+def test_the_line_on_reads_is_short_and_inert_whatever_the_names_and_errors():
+    names = [f"<b>`\x1b{'x' * 500}{number}" for number in range(50)]
+    checked = Checked(tuple(names), dict.fromkeys(names, "fails"), dict.fromkeys(names, "safe"), f"<i>\n{names}")
+
+    line = reads_line(checked, is_recorded=True)
+
+    assert len(line.text) < 1500
+    assert "48 more tools also differ" in line.text
+    assert "and 47 more returned the same" in line.text
+    assert [raw for raw in ("<b>", "<i>", "\x1b", "\n") if raw in line.html] == []
+
+
 def test_a_held_call_is_compared_with_the_earlier_one_which_is_listed_until_it_is_dismissed(book):
     answered(book, planned_agent("mail to Ada"))
     second = book.start(planned_agent("mail to Bob"), "go", cell="ask")
@@ -208,4 +238,4 @@ def test_a_try_that_starts_at_an_edited_follow_up_leaves_the_cards_before_it_alo
     assert "earlier try" not in str(card(first, OPENING))
     assert "earlier try" in str(card(first, message.replaces))
     assert "Ran again" not in str(card(second, OPENING))
-    assert "the message changed. 1 call was reused.\n    message: [-b-]{+d+}" in str(card(second, message.request_id))
+    assert "the message changed.\n    message: [-b-]{+d+}" in str(card(second, message.request_id))
