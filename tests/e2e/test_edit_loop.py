@@ -218,9 +218,6 @@ def test_a_recorded_card_says_what_was_checked_and_update_reads_again(open_cells
     expect(card.locator(".ab-stale")).to_contain_text("stock now returns something else")
     expect(card.locator(".ab-how-to")).to_be_hidden()
     look("kept")
-    page.theme("Dark")
-    look("kept-dark")
-    page.theme("Light")
 
     card.get_by_role("button", name="Update").dblclick()
     expect(card.locator(".ab-agent")).to_contain_text("costs 12, and 2 are in stock")

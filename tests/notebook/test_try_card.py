@@ -128,6 +128,7 @@ def test_each_exchange_says_what_was_checked_until_it_continues(kernel, option):
 
     ask(kernel, later.chat, type="say", mode="follow_up", text="lamp", request=f"typed{option}")
     kernel.until(lambda: len(answers(ask(kernel, later.chat, type="snapshot")["chat"])) == 2)
+    kernel.until(lambda: "is_finished" in frame_of(kernel, later.chat))
     assert not {"recorded", "reads", "update"} & set(frame_of(kernel, later.chat))
     assert "reads" in frame_of(kernel, opening.chat)
 

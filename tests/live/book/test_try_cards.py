@@ -142,8 +142,7 @@ def test_a_try_that_keeps_a_changed_read_says_so_in_its_line_its_row_and_the_log
     assert "--reread" in line
     assert "\n      read now returns something else." in str(card(second))
     assert "⚠ <code>read</code> now returns" in render_html(card(second, OPENING))
-    (notice,) = [message for message in caplog.messages if "reread=True" in message]
-    assert notice.startswith("Run ask--try2: `read` now returns something else.")
+    assert caplog.text.count("Run ask--try2: `read` now returns something else.") == 1
 
 
 def test_the_line_on_reads_is_short_and_inert_whatever_the_names_and_errors():
