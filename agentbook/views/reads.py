@@ -45,8 +45,12 @@ def _findings(checked: Checked) -> list[str]:
         sentences.append(f"Checked: {listed(checked.same)} returned the same.")
     elif not (checked.why_not or checked.kept):
         sentences.append("Checked: the code makes the same calls.")
-    if checked.not_run:
-        sentences.append(f"Not run again: {listed(checked.not_run)}.")
+    effects = [tool for tool, why in checked.not_run.items() if why == "effect"]
+    others = [tool for tool in checked.not_run if tool not in effects]
+    if others:
+        sentences.append(f"Not run again: {listed(others)}.")
+    if effects:
+        sentences.append(f"Effects not repeated: {listed(effects)}.")
     safe = [tool for tool, why in checked.not_run.items() if why == "safe"]
     if safe:
         sentences.append(f"If {listed(safe[:1])} only reads, declare it with read_only=True.")

@@ -220,6 +220,8 @@ class _CheckInterceptor(Copier):
             is_skipped = call.kind == "model" and call.name in self._past.failed_models  # its fallback had answered
             return Use(error=ModelError(f"{call.name} had not answered in the recorded run")) if is_skipped else None
         is_pretended = check.run.fork is not None and call.name in check.run.fork.pretend
+        if call.kind == "tool" and call.replay == "unsafe" and not is_pretended:
+            check.not_run[call.name] = "effect"
         if is_pretended or call.replay == "unsafe" or call.kind in ("model", *WAITS):
             return use_of(found)
         if self._is_edited(call, self._past.calls[found.place]):
@@ -298,5 +300,6 @@ class _CheckInterceptor(Copier):
         return super().copied_changes(key) if found is None else found.changes
 
     def hook_result(self, length: int) -> JsonValue:
-        """A history hook may pay for a summary, and its edits start a try before any check."""
+        """The user's history hook may pay for a summary, so it counts as a cached read."""
+        self._check.not_run["history"] = "cached"
         return self._past.hook_results.get((self._run, self._place.iteration), list(range(length)))

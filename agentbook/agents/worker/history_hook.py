@@ -21,7 +21,7 @@ from agentbook.durable.calls.named import step_functions
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.journal.records import HistoryEdited
 from agentbook.models import AssistantMessage, Message, ModelRequest, ToolMessage, UserMessage
-from agentbook.models.context_window import REMOVED, paired
+from agentbook.models.context_window import REMOVED, KeepRecent, paired
 from agentbook.models.messages import restored, stored
 from agentbook.models.plain_values import as_read, readable
 
@@ -40,7 +40,7 @@ async def edited_history(agent: Agent, journal: TurnJournal, messages: list[Mess
         await journal.writer.confirm_held()  # the hook may pay for a summary
         if journal.writer.before_call:
             await journal.writer.before_call("history", "")
-        copier = copier_of(journal)
+        copier = None if isinstance(agent.history, KeepRecent) else copier_of(journal)  # that one costs nothing
         result = (copier and copier.hook_result(len(messages))) or await _call_hook(agent, messages)
         if record is not None or result != list(range(len(messages))):
             edit = HistoryEdited(length=len(messages), value=result)

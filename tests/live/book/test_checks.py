@@ -7,10 +7,11 @@ import threading
 from pathlib import Path
 
 import pytest
+from providers.script import Answer, calls
 from pydantic import BaseModel, field_validator
 from support import planned_agents
 from support.deadlines import DEADLINE
-from support.planned_agents import log, logged, planned_agent, planned_pydantic_agent
+from support.planned_agents import log, logged, planned_agent, planned_model, planned_pydantic_agent
 from support.processes import environment, wait_until
 
 import agentbook
@@ -106,6 +107,7 @@ def test_an_unchanged_cell_reads_again_and_writes_nothing(book, agent):
     found = verdict(book, first, clerk)
 
     assert (found.changes, found.checked.same) == ((), ("read",))
+    assert found.checked.not_run == {"mail": "effect"}
     assert log == ["read price", "read price"]
     assert last_writes(book) == before
 
@@ -354,8 +356,36 @@ def test_a_check_does_not_call_a_history_hook_which_may_pay_for_a_summary(book):
     clerk = Agent("clerk", model=ScriptedModel(["Done."]), history=summarize)
     answer(book, clerk)
 
-    assert start(book, clerk).id == "ask"
+    assert verdict(book, start(book, clerk), clerk).checked.not_run == {"history": "cached"}
     assert log == []
+
+
+def test_another_limit_of_keep_recent_is_found(book):
+    def agent(limit):
+        tools = [tool(read_only=True, name="read")(look)]
+        plan = "|read price,read stock"
+        return Agent("clerk", model=planned_model, tools=tools, instructions=plan, history=Agent.keep_recent(limit))
+
+    run = start(book, agent(10_000))
+    run.wait(DEADLINE)
+
+    assert verdict(book, run, agent(10_000)).checked.not_run == {}
+    assert verdict(book, run, agent(1)).changes == ["requests"]
+
+
+def test_a_check_needs_no_api_key_and_reports_a_change_that_it_cannot_answer(book, provider, monkeypatch):
+    def agent():
+        return Agent("clerk", model="openai-chat:small", tools=[tool(read_only=True)(look)])
+
+    provider.say(calls(("look", {"text": "price"})), Answer("It costs 10."))
+    first = answer(book, agent())
+    monkeypatch.delenv("OPENAI_API_KEY")
+
+    assert answer(book, agent()) == first
+    assert log == ["read price"]
+    data["price"] = "12"
+    with pytest.warns(AgentbookWarning, match="`look` now returns something else, and no new try.*OPENAI_API_KEY"):
+        assert answer(book, agent()) == first
 
 
 def test_the_answer_of_a_fallback_model_is_no_difference(book):
