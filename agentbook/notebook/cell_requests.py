@@ -10,12 +10,10 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from IPython.core.getipython import get_ipython
-
 from agentbook.base.errors import UsageError
 from agentbook.base.ids import CELL_REQUEST, first_try, text_token
 from agentbook.book import Book, Run
-from agentbook.book.runtime.notebook_origin import cell_named_in, here, whose
+from agentbook.book.runtime.notebook_origin import cell_named_in, here, is_unattended, kernel_request, whose
 from agentbook.book.runtime.saved_cells import editor
 from agentbook.book.tries import newest_try
 from agentbook.durable.runs import storage
@@ -71,9 +69,9 @@ def note_cell(text: str) -> None:
     """Record that a cell starts to execute."""
     trail.append(text_token(trail[-1] + text.strip()))
     _execution.source = text.strip()
-    editor.note(_request())
+    editor.note(kernel_request())
     receipts.follow_saved_file()
-    sent = _request().get("header", {}).get("date")
+    sent = kernel_request().get("header", {}).get("date")
     _execution.timing = _Timing(sent.timestamp() if isinstance(sent, datetime) else None, time.monotonic())
     _execution.calls.clear()
     _execution.opened.clear()
@@ -82,33 +80,21 @@ def note_cell(text: str) -> None:
 
 def is_new_in_vs_code() -> bool:
     """Return whether VS Code has sent the executing cell, and `note_cell` is still to come. False for a nested cell."""
-    return editor.is_new(_request())
+    return editor.is_new(kernel_request())
 
 
 def executing_cell() -> Origin:
     return here() or Origin(notebook=str(Path.cwd()))
 
 
-def is_unattended() -> bool:
-    """Return whether a program such as nbclient executes the notebook, and so executes each cell only once."""
-    return _request().get("content", {}).get("allow_stdin") is False
-
-
-def _request() -> dict[str, Any]:
-    shell: Any = get_ipython()
-    if not hasattr(shell, "get_parent"):  # a terminal
-        return {}
-    return shell.get_parent() or {}  # ipykernel 6 has None before the first cell
-
-
 def _name_in_kernel() -> str:
     """Return a name for the executing cell that needs no stable id, and is valid until the kernel restarts."""
-    return cell_named_in(_request()) or (trail[-1] if is_unattended() else _execution.source)
+    return cell_named_in(kernel_request()) or (trail[-1] if is_unattended() else _execution.source)
 
 
 def _is_identified(origin: Origin) -> bool:
     """Return whether the receipts that the executing cell finds are surely its own, and not those of an equal one."""
-    uri = editor.note(_request())
+    uri = editor.note(kernel_request())
     if uri is None:
         return origin.cell is not None
     match = editor.match(uri, Path(origin.notebook))
@@ -328,7 +314,7 @@ class CellRequest:
         for receipt in earlier:
             if current is not None and (first_try(current) == receipt.line or current == receipt.result):
                 return Run(self.book, receipt.run)
-        follows_current = current is not None and not _request()  # a terminal has no old cells to go back to
+        follows_current = current is not None and not kernel_request()  # a terminal has no old cells to go back to
         if earlier and not follows_current:
             raise UnidentifiedCell(earlier, self._magic, self._text, current)
         if current is None and not is_identified:

@@ -20,11 +20,10 @@ from agentbook.book.live.call_log import showing_calls
 from agentbook.book.reading.outcome import answer_to, until_done_or_asking
 from agentbook.book.run import snapshot_of
 from agentbook.book.runtime.loop_thread import awaited, detached, interrupted, process_kind, waiting_for_book
-from agentbook.book.runtime.notebook_origin import visitor
+from agentbook.book.runtime.notebook_origin import is_unattended, visitor
 from agentbook.book.waiting.waiting_cells import waiting_in_cell
 from agentbook.durable.runs.pending import ASKING
 from agentbook.notebook.cell_messages import has_moved_on
-from agentbook.notebook.cell_requests import is_unattended
 from agentbook.notebook.laboratory import laboratory
 from agentbook.notebook.widgets import RunCard
 from agentbook.views.run_head import AT_WORK

@@ -22,14 +22,13 @@ from agentbook.book import Book, Run
 from agentbook.book.commands import operations
 from agentbook.book.initial_state import InitialState
 from agentbook.book.run import execute
-from agentbook.book.runtime.notebook_origin import acting_for
+from agentbook.book.runtime.notebook_origin import acting_for, is_unattended
 from agentbook.book.starting import check_startable
 from agentbook.crashlab import Fault, HolderProcess, failpoints, holder
 from agentbook.crashlab.faults import place
 from agentbook.crashlab.processes import joining, temporary_file
 from agentbook.durable.journal.records import TERMINAL
 from agentbook.durable.runs.snapshots import Origin, Try
-from agentbook.notebook.cell_requests import is_unattended
 from agentbook.views.untrusted_text import visible
 
 _START_SECONDS = 30.0

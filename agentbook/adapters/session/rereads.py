@@ -15,7 +15,7 @@ from agentbook.base import codec
 from agentbook.base.errors import NotStarted
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.book.runtime.marimo_cells import marimo_mode
-from agentbook.book.runtime.notebook_origin import visitor
+from agentbook.book.runtime.notebook_origin import why_no_check
 from agentbook.book.waiting.enclosing_runs import enclosing_run
 from agentbook.book.waiting.front_end import KernelCell, front_end_of_caller
 from agentbook.durable.calls.rereads import Finding, why_kept
@@ -26,11 +26,11 @@ from agentbook.models.model import is_replaying
 
 def in_interactive_cell() -> bool:
     """Return True if the caller is a cell that a user has run while editing, and is not part of another run."""
-    if within_run() is not None or enclosing_run() is not None or visitor():
+    if within_run() is not None or enclosing_run() is not None or why_no_check():
         return False
     front_end = front_end_of_caller()
     if isinstance(front_end, KernelCell):
-        return front_end.is_running and not front_end.is_unattended
+        return front_end.is_running
     return marimo_mode() == "edit" or (ipython_shell() is not None and front_end.can_prompt)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import cast
 
 from pydantic import JsonValue
 
@@ -30,12 +31,17 @@ class Comparison:
 
     def frozen(self, now: Use, redactor: Redactor) -> OriginalCall:
         """Return the read's new outcome as the journal would record it."""
-        fields = {"value": codec.encode(now.value), "printed": now.printed, "shown": list(now.shown)}
+        fields: dict[str, JsonValue] = {
+            "value": codec.encode(now.value),
+            "printed": now.printed,
+            "shown": list(now.shown),
+        }
         if now.error is not None:
             fields["error"] = error_info(now.error).model_dump(include={"type", "message"})
             fields["raised"] = error_to_stored(now.error) if self._is_step else None
         identity = self._recorded.model_dump(include={"source", "place", "signature"})
-        return OriginalCall.model_validate({**identity, **redactor.value(fields), "changed": now.changed or None})
+        redacted = cast("dict[str, JsonValue]", redactor.value(fields))
+        return OriginalCall.model_validate({**identity, **redacted, "changed": now.changed or None})
 
     def is_same(self, now: OriginalCall) -> bool:
         return self._is_equal(now, self._recorded)

@@ -73,8 +73,20 @@ def why_no_check() -> str:
     """Return why the executing code never reads again for a finished answer, as a clause; empty if it does."""
     if visitor():
         return "the notebook is served as an application"
-    request = (ipython_shell().get_parent() or {}) if process_kind() == "kernel" else {}
-    return "a program executes the notebook" if request.get("content", {}).get("allow_stdin") is False else ""
+    return "a program executes the notebook" if is_unattended() else ""
+
+
+def is_unattended() -> bool:
+    """Return whether a program such as nbclient executes the notebook, and so executes each cell only once."""
+    return kernel_request().get("content", {}).get("allow_stdin") is False
+
+
+def kernel_request() -> dict[str, Any]:
+    """Return the message that the kernel is handling. Outside a kernel, it is empty."""
+    shell: Any = ipython_shell()
+    if not hasattr(shell, "get_parent"):
+        return {}
+    return shell.get_parent() or {}  # ipykernel 6 has None before the first cell
 
 
 def own_name(name: str) -> str:

@@ -104,11 +104,6 @@ class KernelCell:
         return bool(self._request.get("content", {}).get("allow_stdin") and self._client)
 
     @property
-    def is_unattended(self) -> bool:
-        """True if the client has declared that no user is there, as nbclient does."""
-        return self._request.get("content", {}).get("allow_stdin") is False
-
-    @property
     def can_prompt(self) -> bool:
         return self.allows_input and self.is_running
 
