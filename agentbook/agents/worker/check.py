@@ -100,6 +100,9 @@ class Check(DryRun):
         fresh: the outcomes of those calls, for the try that may follow.
         has_reached_exchange: False while the check replays the answers to earlier messages.
         difference: set if the code has made a new call, or given another answer. It identifies that call or answer.
+        unmatched: the digest of the latest call that equals no recorded one.
+        matches: the recorded call that stands for each of the check's, by the latter's place.
+        permitted: the keys of the calls that may execute.
         edited: the reads whose functions were edited, as in `Try.changes`.
         failure: why the code has stopped without an answer, if it has.
     """

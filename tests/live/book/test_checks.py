@@ -7,7 +7,7 @@ import threading
 from pathlib import Path
 
 import pytest
-from providers.script import Answer, calls
+from providers.script import Answer, Call
 from pydantic import BaseModel, field_validator
 from support import planned_agents
 from support.deadlines import DEADLINE
@@ -30,7 +30,7 @@ from agentbook import (
 from agentbook.base.ids import CELL_REQUEST, OPENING
 from agentbook.base.wrappers import wrap_foreign
 from agentbook.book.checking import check
-from agentbook.book.tries import CurrentCode
+from agentbook.book.tries import CurrentCode, Message, next_try
 from agentbook.jetstream.client.streams import INPUTS, JOURNAL, PAYLOADS, RUNS
 
 data: dict[str, object] = {}
@@ -377,7 +377,7 @@ def test_a_check_needs_no_api_key_and_reports_a_change_that_it_cannot_answer(boo
     def agent():
         return Agent("clerk", model="openai-chat:small", tools=[tool(read_only=True)(look)])
 
-    provider.say(calls(("look", {"text": "price"})), Answer("It costs 10."))
+    provider.say(Answer(calls=(Call("look", {"text": "price"}, "call_1"),)), Answer("It costs 10."))
     first = answer(book, agent())
     monkeypatch.delenv("OPENAI_API_KEY")
 
@@ -445,3 +445,14 @@ def test_what_a_read_prints_appears_once(book, capsys):
 def test_reread_needs_a_cell(book):
     with pytest.raises(ConfigError, match="reread=True needs cell="):
         book.start(planned_agent(), "go", run_id="ask", reread=True)
+
+
+def test_a_try_from_a_follow_up_warns_that_it_keeps_the_old_initial_values(book):
+    clerk = planned_agent("read $", read=look)
+    run = book.start(clerk, "price", cell="ask", conversation=True, state={"table": [1]})
+    run.follow_up("stock", request_id=f"{CELL_REQUEST}0")
+    run.wait(DEADLINE)
+    code = CurrentCode.of(clerk, {"table": [2]})
+
+    with pytest.warns(AgentbookWarning, match="does not use your changed table"):
+        book.core.service.call(next_try, book.core, run.id, code, ["result read"], Message("stock", f"{CELL_REQUEST}0"))
