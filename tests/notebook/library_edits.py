@@ -446,7 +446,7 @@ def test_a_steer_from_the_card_survives_a_kill_and_a_follow_up_has_the_history(l
 
 
 GLOBAL_AGENTS = {}
-"""Each keeps its agent in a global, with the library's memory."""
+"""Each keeps its agent in a global. Those in `WITH_MEMORY` keep the conversation there too."""
 
 GLOBAL_AGENTS["langchain"] = """
 from langchain.agents import create_agent
@@ -516,10 +516,9 @@ from llama_index.core.tools import FunctionTool
 from llama_index.core.workflow import Context
 from llama_index.llms.openai import OpenAI
 clerk = FunctionAgent(tools=wrapped(FunctionTool.from_defaults), llm=OpenAI("gpt-4o"), system_prompt="Use tone-kind.")
-context = Context(clerk)
 
 async def ask(message):
-    return str(await clerk.run(message, ctx=context))
+    return str(await clerk.run(message, ctx=Context(clerk)))
 """
 
 GLOBAL_AGENTS["smolagents"] = """
@@ -580,3 +579,24 @@ def test_an_edit_of_a_global_agent_starts_a_try_and_its_use_does_not(library, tm
         assert "sent/brief/gpt-4o-mini" in notebook.cell.card
         assert notebook.refunds == ["42"]
         kernel.until(lambda: kernel.value("[it for it in threading.enumerate() if it.name == 'journaled']") == "[]")
+
+
+def test_a_global_context_of_llama_index_halts_the_try_after_a_check_until_the_function_creates_it(tmp_path):
+    """A stated limit: LlamaIndex cannot use a `Context` again after any cancellation, and a check ends with one."""
+    local = GLOBAL_AGENTS["llama-index"] + "support = agentbook.FunctionAgent(ask)\n"
+    shared = local.replace("Context(clerk)", "context") + "context = Context(clerk)"
+    with closing(Notebook("llama-index", tmp_path)) as notebook:
+        kernel = notebook.kernel
+        notebook.may_answer.set()
+
+        def run(*code):
+            for source in code:
+                assert kernel.execute(source).errors == []
+            return kernel.execute("%%turn support --run order --wait\nRefund order-42.")
+
+        kernel.start()
+        assert "sent/kind" in run("%load_ext agentbook", TOOLS, shared).card
+        assert "not found in state" in run(shared.replace("tone-kind", "tone-brief")).card
+        assert kernel.value("book.get('order--try2').status") == "'halted'"
+        assert "sent/brief" in run(local.replace("tone-kind", "tone-brief")).card
+        assert notebook.refunds == ["42"]

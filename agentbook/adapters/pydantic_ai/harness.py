@@ -111,12 +111,14 @@ def with_known_options(ctx: RunContext[Any], tool: Any) -> Any:
     """Return a tool with the options that its user would otherwise have to declare."""
     name = _name_of(_function_of(tool))
     changes: dict[str, object] = {}
-    metadata: dict[str, object] = {"agentbook": {"read_only": True}, **(tool.tool_def.metadata or {})}
+    options = {"read_only": True}
+    metadata: dict[str, object] = {"agentbook": options, **(tool.tool_def.metadata or {})}
     if name == _DELEGATE and not _is_subclassed(ctx, "SubAgents"):
         changes["durable"] = False  # the sub-agent's calls are the steps
         metadata[_DELEGATES] = True
     elif _has_own_plan(planning_of(ctx, tool)):
         changes["sequential"] = True  # each call is identified by the plan that the previous one has left
+        options["cache"] = True  # it reads no outside data, and would give the plan's items other ids
     elif name not in _READS or _is_subclassed(ctx, _READS[name]):
         return tool
     return replace(tool, tool_def=replace(tool.tool_def, metadata=metadata, **changes))

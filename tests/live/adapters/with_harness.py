@@ -318,12 +318,18 @@ def test_an_edited_cell_keeps_the_refund_and_gets_its_own_plan(book, office):
 def test_a_try_reuses_the_requests_before_an_edited_tool(book, office):
     def dump() -> str:
         """Return a text that fills the context."""
-        return "order " * 3000
+        return "".join(["order "] * 3000)
 
     book.start(office.manager(WHOLE), "go", cell="ask").wait()
     edited = book.start(office.manager(WHOLE, dump=dump), "go", cell="ask")
     assert (plan_in(edited.wait(DEADLINE)), counts(office)) == (PLAN, ONCE)
     assert any(call.source for call in edited.calls())
+
+
+def test_the_random_ids_of_a_plan_start_no_try(book, office):
+    first = book.start(office.manager("plan add read", [Planning()]), "go", cell="ask")
+    first.wait(DEADLINE)
+    assert book.start(office.manager("plan add read", [Planning()]), "go", cell="ask").id == first.id
 
 
 def test_a_try_does_not_write_an_equal_plan_to_a_database_again(book, office):
