@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import Literal
 
 from pydantic import JsonValue
@@ -20,6 +21,7 @@ from agentbook.book.runtime.definitions import variables_named
 from agentbook.book.runtime.notebook_origin import acting_for, here, whose
 from agentbook.book.tries import CurrentCode, Message
 from agentbook.durable.calls.rereads import Checked
+from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.runs import control, inputs
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.calls import Call
@@ -113,6 +115,11 @@ class CellMessage:
 
     def send(self) -> RunCard:
         """Send the message, and return its card."""
+        if self.mode == "follow_up" and not self.request.history(self.run.id):
+            found = self.run.book.core.kept_reads.get(self.run.id, {}).values()
+            tools = {*chain(*found), *(call.name for call in self.run.calls() if call.kept)}
+            for tool in sorted(tools):
+                warn(f"This message continues from an answer whose result of `{tool}` is out of date. Update that one.")
         return self._send(repeated_id(self._id) if self.rerun == "again" else self._id)
 
     @property

@@ -24,7 +24,8 @@ class ReadsLine:
 
 def reads_line(checked: Checked, *, is_recorded: bool) -> ReadsLine:
     """Put findings into words. A new try only warns here, because its own line names the reads that it has reused."""
-    warnings = [why_kept(_name(tool), finding) for tool, finding in checked.kept.items()]
+    errors = {tool: sentence(error, 120).replace("`", "'") for tool, error in checked.errors.items()}
+    warnings = [why_kept(_name(tool), finding, errors.get(tool, "")) for tool, finding in checked.kept.items()]
     if len(warnings) > _MOST_KEPT + 1:
         warnings[_MOST_KEPT:] = [f"{len(warnings) - _MOST_KEPT} more tools also differ."]
     if checked.why_not:

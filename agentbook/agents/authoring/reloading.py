@@ -11,7 +11,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from enum import EnumType
 from functools import cached_property
 from typing import Any
@@ -25,6 +25,9 @@ from agentbook.durable.calls.code_fingerprints import Declared
 from agentbook.durable.calls.provenance import provenance_of
 
 Namespace = dict[str, Any]
+
+_held_by: dict[tuple[str, int], str] = {}
+"""The notebook's variable that held an initial value when a tool received it, by the value's name and id."""
 
 
 class Reloader:
@@ -115,6 +118,22 @@ def _copy_with(old: Declared, **changes: object) -> Declared:
             del vars(new)[name]
     vars(new).update(changes)
     return new
+
+
+def note_variables(values: Mapping[str, object]) -> None:
+    """Remember which of the notebook's variables hold a tool's initial values, for `reassigned_variables`."""
+    namespace: Namespace = getattr(ipython_shell(), "user_ns", {})
+    for name, value in values.items():
+        holders = [variable for variable, held in list(namespace.items()) if held is value and variable[:1] != "_"]
+        is_shared = isinstance(value, int | str | None)  # unrelated variables may hold the same object
+        if name in holders or (holders and not is_shared):
+            _held_by[name, id(value)] = name if name in holders else holders[0]
+
+
+def reassigned_variables(agent: BaseAgent, namespace: Namespace) -> list[str]:
+    """Return the variables that have got another object since an agent's tools received theirs."""
+    given = ((_held_by.get((name, id(value)), ""), value) for name, value in agent.initial_values.items())
+    return [variable for variable, value in given if namespace.get(variable, value) is not value]
 
 
 def outdated_tools(agent: BaseAgent) -> Iterator[str]:

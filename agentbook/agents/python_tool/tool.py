@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from importlib.util import find_spec
 from typing import Any
 
+from agentbook.agents.authoring.reloading import note_variables
 from agentbook.agents.authoring.tools import Tool, tool
 from agentbook.base.errors import ConfigError, MissingExtra
 from agentbook.base.state import folders
@@ -73,6 +74,7 @@ def python_tool(
     initial = {**(values or {}), **variables}
     for name in initial:
         _check_name(name)
+    note_variables(initial)
     policy = CallPolicy(replay="safe", read_only=True, state=True, approve=approve, timeout=timeout)
     return PythonTool(initial, policy)
 

@@ -81,7 +81,7 @@ class Runtime:
         connection: The service loop's connection.
         last_run: See `Book`.
         run_of_cell: The id of the run that each notebook cell last started or found again, by `Origin.starter`.
-        confirmed: The ids of the tries whose answers a check has left as they were.
+        kept_reads: For each try and message whose answer a check has left as it was, the reads that differed.
         cell_messages: The messages that each conversation's newest handle of a cell follows, by its first try's id.
         last_writers: The writers that existed when the book began to close.
     """
@@ -102,7 +102,7 @@ class Runtime:
     refusals: FencedHolders = field(default_factory=FencedHolders)
     last_run: str | None = None
     run_of_cell: dict[str, str] = field(default_factory=dict[str, str])
-    confirmed: set[str] = field(default_factory=set[str])
+    kept_reads: dict[str, dict[str, list[str]]] = field(default_factory=dict[str, dict[str, list[str]]])
     cell_messages: dict[str, set[str]] = field(default_factory=dict[str, set[str]])
     last_writers: list[Writer] = field(default_factory=list[Writer])
 

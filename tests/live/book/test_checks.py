@@ -166,6 +166,18 @@ def test_unfinished_work_and_a_run_id_do_not_read_again(book, agent):
 
 
 @routes
+def test_an_update_replaces_a_try_that_waits_for_an_approval(book, agent):
+    clerk = agent("read price", "mail a", read=look, approve=True)
+    start(book, clerk).pending(DEADLINE)
+    data["price"] = "12"
+
+    updated = start(book, clerk, reread=True)
+    updated.approve(updated.pending(DEADLINE)[0].subject)
+
+    assert updated.wait(DEADLINE) == "12; sent a"
+
+
+@routes
 def test_after_an_effect_a_changed_read_is_reported_and_used_only_by_an_update(book, agent):
     clerk = agent("read price", "mail a", read=look)
     answer(book, clerk)
@@ -222,7 +234,7 @@ def test_a_read_that_fails_now_is_reported_and_not_used(book, agent):
     clerk = agent("read price", read=look)
     answer(book, clerk)
     del data["price"]
-    with pytest.warns(AgentbookWarning, match="`read` now fails"):
+    with pytest.warns(AgentbookWarning, match=r"`read` now fails \(KeyError: 'price'\)"):
         assert answer(book, clerk) == "10"
     assert logged("request") == []
 
@@ -375,16 +387,16 @@ def test_another_limit_of_keep_recent_is_found(book):
 
 def test_a_check_needs_no_api_key_and_reports_a_change_that_it_cannot_answer(book, provider, monkeypatch):
     def agent():
-        return Agent("clerk", model="openai-chat:small", tools=[tool(read_only=True)(look)])
+        return Agent("clerk", model="anthropic:claude-small", tools=[tool(read_only=True)(look)])
 
     provider.say(Answer(calls=(Call("look", {"text": "price"}, "call_1"),)), Answer("It costs 10."))
     first = answer(book, agent())
-    monkeypatch.delenv("OPENAI_API_KEY")
+    monkeypatch.delenv("ANTHROPIC_API_KEY")
 
     assert answer(book, agent()) == first
     assert log == ["read price"]
     data["price"] = "12"
-    with pytest.warns(AgentbookWarning, match="`look` now returns something else, and no new try.*OPENAI_API_KEY"):
+    with pytest.warns(AgentbookWarning, match="`look` now returns something else, and no new try.*ANTHROPIC_API_KEY"):
         assert answer(book, agent()) == first
 
 

@@ -138,11 +138,11 @@ def test_a_try_that_keeps_a_changed_read_says_so_in_its_line_its_row_and_the_log
 
     assert [call.name for call in second.calls() if call.kept == "changed"] == ["read"]
     line = str(card(second)).splitlines()[1]
-    assert line.startswith("⚠ `read` now returns something else.")
+    assert line.startswith("⚠ `read` now returns something else,")
     assert "--reread" in line
-    assert "\n      read now returns something else." in str(card(second))
+    assert "\n      read now returns something else," in str(card(second))
     assert "⚠ <code>read</code> now returns" in render_html(card(second, OPENING))
-    assert caplog.text.count("Run ask--try2: `read` now returns something else.") == 1
+    assert caplog.text.count("Run ask--try2: `read` now returns something else,") == 1
 
 
 def test_the_line_on_reads_is_short_and_inert_whatever_the_names_and_errors():

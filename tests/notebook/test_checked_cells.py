@@ -1,0 +1,68 @@
+"""What a cell says around a check: an interrupt, a variable that was assigned again, and a follow-up on old data."""
+
+import pytest
+
+AGENTS = """
+import threading
+from agentbook import python_tool
+
+prices = {"lamp": 10}
+slow, may_return = threading.Event(), threading.Event()
+
+@tool(read_only=True)
+def price() -> int:
+    "Return the price."
+    if slow.is_set():
+        may_return.wait(60)
+    return prices["lamp"]
+
+@tool(replay="unsafe")
+def mail() -> str:
+    "Send a mail."
+    return "sent"
+
+script = [ToolCall("price", {}), ToolCall("mail", {}), "Sent.", "Again."]
+seller = Agent("seller", model=ScriptedModel(script), tools=[price, mail])
+"""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _agents(kernel):
+    assert not kernel.execute("from agentbook import ToolCall, tool\n" + AGENTS).errors
+
+
+def test_a_slow_check_shows_a_notice_and_its_interrupt_one_line(kernel):
+    assert kernel.execute("%%turn seller --wait\nInterrupt", cellId="interrupt").errors == []
+    kernel.execute("slow.set()")
+    checking = kernel.begin("%%turn seller --wait\nInterrupt", cellId="interrupt", allow_stdin=True)
+    kernel.until(lambda: "Checking the recorded answer" in str([output.content for output in checking.outputs]))
+
+    kernel.interrupt()
+
+    checking.wait()
+    kernel.execute("slow.clear(); may_return.set()")
+    assert checking.errors == ["The check was interrupted, and the run is unchanged. To skip it, add --keep."]
+
+
+def test_a_new_follow_up_warns_that_it_continues_from_old_data(kernel):
+    kernel.execute("%%turn seller --wait\nOld", cellId="old")
+    kernel.execute("prices['lamp'] += 1")
+    kernel.execute("%%turn seller --wait\nOld", cellId="old")
+
+    cell = kernel.execute("%followup --wait And again", cellId="new")
+
+    assert "whose result of `price` is out of date" in cell.text
+
+
+@pytest.mark.parametrize("name", ["rows", "table"])
+def test_a_turn_warns_that_the_python_tool_has_the_object_of_a_variable_that_was_assigned_again(kernel, name):
+    create = f"counter = Agent('counter', model=ScriptedModel(['Done.']), tools=[python_tool({name}=rows)])"
+
+    def warns(*cells):
+        for cell in cells:
+            kernel.execute(cell)
+        return "`rows` was assigned again" in kernel.execute("%%turn counter --wait\nCount", cellId=name).text
+
+    assert not warns("rows = [1, 2]", create, "rows.append(3)")
+    assert warns("rows = rows[1:]")
+    assert not warns(create)
