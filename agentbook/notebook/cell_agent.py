@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from agentbook.base.notices import echo
 from agentbook.book import Book, Run, tries
 from agentbook.book.checking import Verdict, check
-from agentbook.book.runtime.loop_thread import interrupted
+from agentbook.book.runtime.loop_thread import interruptible
 from agentbook.book.runtime.notebook_origin import acting_for
 from agentbook.book.starting import Starter, check_try
 from agentbook.book.tries import CurrentCode, Message
@@ -53,10 +53,8 @@ class CellAgent:
             return changes
         if self.code.reread:
             echo(f"Run {run.run} is running or halted, so --reread has no effect. Run the cell again later.")
-        try:
+        with interruptible("The check was interrupted, and the run is unchanged. To skip it, add --keep."):
             self.verdict = core.service.call(check, core, now, self.code, message.request_id)
-        except KeyboardInterrupt:
-            raise interrupted("The check was interrupted, and the run is unchanged. To skip it, add --keep.") from None
         return list(self.verdict.changes)
 
     def skip_check(self, run: RunSnapshot, message: str) -> None:

@@ -375,6 +375,20 @@ def interrupted(message: str) -> KeyboardInterrupt:
     return interrupt
 
 
+@contextmanager
+def interruptible(message: str) -> Generator[None]:
+    """Let the stop button end a blocking wait. In a cell with ``await``, a kernel would act only after that wait."""
+    is_main = threading.current_thread() is threading.main_thread()
+    before = signal.signal(signal.SIGINT, signal.default_int_handler) if is_main else None
+    try:
+        yield
+    except KeyboardInterrupt:
+        raise interrupted(message) from None
+    finally:
+        if before is not None:
+            signal.signal(signal.SIGINT, before)
+
+
 def detached(run: str) -> str:
     if in_marimo_page():
         return f"Run {run} continues without this cell."
