@@ -9,7 +9,7 @@ from agentbook import Task, WorkflowContext
 from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.named.saga import Saga
 
-OF_TOOLS = ("approve", "compensate", "state")
+OF_TOOLS = ("approve", "cache", "compensate", "state")
 
 
 @pytest.mark.parametrize(
