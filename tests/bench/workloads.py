@@ -326,9 +326,9 @@ def tries(folder: Path, turns: Sequence[int], rounds: int) -> dict[str, Figures]
     """The time of a check and of a try, over that of their original, whose model and tools return at once."""
     found: dict[str, Figures] = {}
     for count, seconds in try_seconds(folder, turns, rounds).items():
-        for name, label in (("check", "check"), ("try", "tries")):
+        for name, suffix in (("check", "_check"), ("try", "")):
             ratio = median(seconds[name]) / median(seconds["original"])
-            found[f"{label}_{count}_turns"] = Figures("s to the answer", seconds[name], ratio, "try 1")
+            found[f"tries_{count}_turns{suffix}"] = Figures("s to the answer", seconds[name], ratio, "try 1")
     return found
 
 
