@@ -45,6 +45,6 @@ def test_notebook_01_shows_what_is_saved_and_runs_twice_beside_another_agent_of_
     expect(page.chat(RESUME).locator(".ab-model", has_text="from the journal")).to_contain_text("2.0")
     expect(page.chat(RESUME).locator(".ab-call", has_text="unknown, not started again")).to_contain_text("2.1 refund")
     shoot(page.cell(RESUME), "01-taken-over")
-    # The cell's run, the laboratory's, and the killed one of each Run All.
+    # The cell's run, the laboratory's, and the killed one of each Run All. The second also checks the cell's read.
     started = (lab.store / "what-really-started.txt").read_text().split()
-    assert [started.count(name) for name in ("search_orders", "refund", "notify")] == [4, 4, 4]
+    assert [started.count(name) for name in ("search_orders", "refund", "notify")] == [5, 4, 4]
