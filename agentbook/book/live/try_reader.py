@@ -274,7 +274,8 @@ def _reads(calls: Sequence[Call]) -> Checked:
     """Return the reads whose results come from an earlier try. One that has run again is not copied."""
     not_run: dict[str, WhyNotRun] = {}
     for call in calls:
-        if call.kind == "tool" and call.is_copied and (code := code_of(call)) and code.read_only:
+        code = code_of(call)
+        if call.kind == "tool" and call.is_copied and code is not None and code.read_only:
             not_run[call.name] = "cached"
     return Checked(kept={call.name: call.kept for call in calls if call.kept}, not_run=not_run)
 
