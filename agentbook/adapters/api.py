@@ -571,6 +571,7 @@ class AgentSession:
                 f"Run {self.run_id} has started without the variable {missing[0]} of tool {tool.name}. Start a run "
                 f"with another id, and give the tool to the agent itself, or pass state={{{missing[0]!r}: …}}."
             )
+        tool.warm_up(self._run.journal.writer)
         return tool.description_for(self._state.initial)
 
     @contextmanager

@@ -175,6 +175,19 @@ NOT_STORED = "its result cannot be stored"
 UNCHANGED = "No variable or file was changed."
 """Ends the error of a call that uses the run's state."""
 
+RESTARTED = "[Python was restarted before this code ran."
+AFTER_RESTART = "set it up again and repeat the code.]"
+
+
+def restart_notice(gone: str) -> str:
+    """Return the last line of the first result of a restored kernel. `gone` lists the names that were not stored."""
+    return (
+        f"{RESTARTED} The variables and files were restored in a new directory{gone and f', except {gone}'}. What "
+        "libraries held is lost, such as in-memory database tables, settings and random seeds. If this result depends "
+        f"on that, {AFTER_RESTART}"
+    )
+
+
 RETURNED_BUT = "it returned, but "
 
 

@@ -18,7 +18,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any, NamedTuple, NoReturn, TypeVar
+from typing import IO, TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
 if sys.platform == "win32":
     import _winapi
@@ -26,6 +26,9 @@ if sys.platform == "win32":
 else:
     import fcntl
     import termios
+
+if TYPE_CHECKING:
+    from agentbook.base.fork_server import Forked
 
 T = TypeVar("T")
 
@@ -349,7 +352,7 @@ def run_apart(
     return subprocess.CompletedProcess(command, child.returncode, stdout, stderr)
 
 
-def request_exit(child: subprocess.Popen[bytes]) -> None:
+def request_exit(child: subprocess.Popen[bytes] | Forked) -> None:
     """Send SIGTERM to a child, where it can handle that."""
     if sys.platform != "win32":
         child.terminate()
@@ -405,19 +408,34 @@ class ProcessTree:
 
     On macOS, a descendant escapes if it starts a session of its own.
 
+    Args:
+        command: Starts the child, which inherits the standard streams.
+        main: Where `FORKS`, the child is a fork that calls this function instead. It must not return.
+
     Attributes:
         root: The child, as from `start_child`.
     """
 
-    def __init__(self, command: Sequence[str], **options: Any) -> None:
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str], main: Callable[[], NoReturn]) -> None:
         import ctypes
 
-        if sys.platform == "linux":
-            ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # orphans become children of this process
+        import psutil
+
+        options: dict[str, Any] = {"stdin": 0, "stdout": 1, "stderr": 2, "env": environment}
         if sys.platform == "win32":
             self._job = _new_job(_JOB_KILL_ON_CLOSE)
             self.root = subprocess.Popen(command, **options)  # noqa: S603 - the caller vouches for the command
             ctypes.windll.kernel32.AssignProcessToJobObject(self._job, ctypes.c_void_p(vars(self.root)["_handle"]))
+        elif FORKS:
+            prctl = ctypes.CDLL(None).prctl
+            prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # orphans become children of this process
+            pid = os.fork()
+            if not pid:
+                os.setsid()
+                prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+                signal.signal(signal.SIGTERM, signal.SIG_DFL)
+                main()
+            self.root = psutil.Process(pid)
         else:
             self.root = start_child(command, **options)
 
@@ -453,6 +471,27 @@ def child_pids(*parents: int) -> list[int]:
         with contextlib.suppress(psutil.Error):
             found += [child.pid for child in psutil.Process(parent).children()]
     return found
+
+
+def memory_size() -> int:
+    """Return the bytes of memory of this machine, or the lower limit of this container."""
+    import psutil
+
+    size = psutil.virtual_memory().total
+    with contextlib.suppress(OSError, ValueError):  # no control group, or "max"
+        size = min(size, int(Path("/sys/fs/cgroup/memory.max").read_bytes()))
+    return size
+
+
+def memory_of(pid: int) -> int:
+    """Return the bytes that a process has in memory, on Linux without mapped files. 0 if it has exited."""
+    import psutil
+
+    try:
+        used = psutil.Process(pid).memory_info()
+    except psutil.Error:
+        return 0
+    return used.rss - getattr(used, "shared", 0)
 
 
 def remove_folder(folder: Path) -> None:

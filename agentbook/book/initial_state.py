@@ -11,7 +11,7 @@ from agentbook.agents.authoring.agents import RemoteAgent, initial_values_of
 from agentbook.agents.authoring.tools import Tool
 from agentbook.base.errors import ConfigError
 from agentbook.base.state import folders
-from agentbook.base.state.values import Packed, Pickler, Values, digest_of, pack
+from agentbook.base.state.values import Packed, Pickler, Values, digest_of, links_among, pack
 from agentbook.durable.journal import state_store, trust
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.redaction import Redactor
@@ -59,7 +59,10 @@ class InitialState:
     def of_values(cls, values: Mapping[str, object], pickler: Pickler | None) -> InitialState:
         for name in values:
             folders.check_name(name)
-        return cls({name: pack(name, value, pickler) for name, value in values.items()})
+        packed = {name: pack(name, value, pickler) for name, value in values.items()}
+        if len(packed) > 1:
+            packed |= links_among(values, {name: value.stored for name, value in packed.items()})
+        return cls(packed)
 
     @cached_property
     def values(self) -> Values:
@@ -104,7 +107,7 @@ class InitialState:
 
     def warn_of_changes(self, run: str, changed: Iterable[str], advice: str) -> None:
         """Warn that a run does not use those of these values whose names are in `changed`."""
-        names = [name for name in changed if name in self._packed]
+        names = [name for name in changed if name in self._packed and name not in folders.INTERNAL]
         if not names:
             return
         listed = ", ".join(names[:_MOST_NAMED])
@@ -115,7 +118,8 @@ class InitialState:
     async def _other_names(self, connection: Connection, run: RunSnapshot) -> list[str]:
         if run.initial_state == self.digest or run.status == "purged":
             return []
-        return list(changes_between(await state_store.initial_values(connection, run.initial_state), self.values))
+        changes = changes_between(await state_store.initial_values(connection, run.initial_state), self.values)
+        return list(folders.without_internal(changes) or changes)
 
 
 def refuse_state(state: Mapping[str, object] | None) -> None:
@@ -133,6 +137,8 @@ def check_state(state: object) -> None:
 
 
 def _part(name: str) -> str:
+    if name == folders.LINKS:
+        return "variable references"
     if name.startswith(folders.FILE):
         return f"file {name.removeprefix(folders.FILE)}"
     return f"variable {name}"

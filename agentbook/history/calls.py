@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple
 from pydantic import JsonValue
 
 from agentbook.base import codec
+from agentbook.base.state.folders import without_internal
 from agentbook.base.state.values import Changes, StoredValue
 from agentbook.base.usage import amounts
 from agentbook.durable.journal.records import (
@@ -385,7 +386,7 @@ class Call:
     @property
     def changed(self) -> list[str]:
         """The names of the variables and files that the call created, changed or deleted. See `Run.state_at`."""
-        return list(self.end.changed) if self.end else []
+        return list(without_internal(self.end.changed)) if self.end else []
 
     @property
     def kept(self) -> Finding | None:

@@ -17,6 +17,7 @@ from pydantic import JsonValue
 
 from agentbook.base import codec
 from agentbook.base.ids import call_key, step_key
+from agentbook.base.state.folders import without_internal
 from agentbook.durable.journal.payloads import is_blob
 from agentbook.durable.journal.records import (
     FENCING,
@@ -207,7 +208,7 @@ class History:
         self.state = after = before.after(event.record)
         if after.values is before.values:
             return
-        changed = event.changed or changes_between(before.values, after.values)
+        changed = without_internal(event.changed or changes_between(before.values, after.values))
         changes = (StateChange(name, before.values.get(name), value) for name, value in changed.items())
         event.state_changes = tuple(change for change in changes if change.before or change.after)
         if isinstance(event.record, Claim):

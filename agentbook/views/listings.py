@@ -17,6 +17,7 @@ from agentbook.views.words import plural
 _MOST_LISTINGS = 4
 _CHARACTERS = 10_000
 _IN_ROW = 60
+_CHANGES = re.compile(r"\n\[(Created|Changed|Deleted): .*\.\]$", re.MULTILINE)
 _IMPORT = re.compile(r"import |from \S+ import ")
 _LIMITS = values.DisplayLimits(rows=20, text=_CHARACTERS, image=0)
 
@@ -112,6 +113,8 @@ def error_of(call: Call) -> str | None:
     if end is None or end.error is None or end.kind == "interrupted":
         return None
     message = end.error.message.removeprefix(end.printed).replace(UNCHANGED, "").strip()
+    if call.runs_code:
+        message = _CHANGES.sub("", message)
     if f"{end.error.type}:" not in message:  # a traceback ends with it
         message = f"{end.error.type}: {message}"
     return _lines(message)

@@ -13,7 +13,7 @@ from html import escape
 from typing import NamedTuple
 
 from agentbook.base.media_types import size_in_words
-from agentbook.base.state.folders import FILE
+from agentbook.base.state.folders import FILE, without_internal
 from agentbook.base.state.values import StoredValue
 from agentbook.history.calls import Call, StateChange
 from agentbook.history.run_history import History
@@ -247,7 +247,7 @@ def at_slider(history: History, *, is_present: bool, is_marked: bool, owner: str
         is_marked: whether to mark what that record has changed.
         owner: whose state it is, unless it is the displayed run's.
     """
-    values = history.state.values
+    values = without_internal(history.state.values)
     changes = history.events[-1].state_changes if is_marked else ()
     heading = f"<b>State{escape(owner and f' of {owner}')}</b> {_counts(values)}"
     source = "run.state" if is_present else _source(history)

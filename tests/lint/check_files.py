@@ -90,7 +90,7 @@ def modules_with(pattern: re.Pattern[str]) -> set[str]:
 
 def test_one_file_holds_what_differs_between_systems() -> None:
     # The fork server runs only where `system.FORKS`, and only `system.shielded` starts the stand-in.
-    programs = {"agentbook/crashlab/fork_server.py", "agentbook/base/stand_in.py"}
+    programs = {"agentbook/base/fork_server.py", "agentbook/base/stand_in.py"}
     assert modules_with(NOT_EVERYWHERE) == {"agentbook/base/system.py", *programs}
 
 

@@ -173,12 +173,14 @@ class SessionTools:
             with state or nullcontext(), RunningCall(key, report_late, changes, revealing_unknown, state, run_loop):
                 result = await work()
         except Exception as error:
-            if isinstance(error, ToolError) and call.tool is not None and call.tool.runs_code:
-                return stored_result(AdapterResult(error=error))  # the model's own code has failed
-            if (call.policy.replay, call.policy.on_unknown) == ("unsafe", "halt") and classify(error) == "failed":
+            if isinstance(error, ToolError) and call.runs_code:
+                result = AdapterResult(error=error)  # the model's own code has failed
+            elif (call.policy.replay, call.policy.on_unknown) == ("unsafe", "halt") and classify(error) == "failed":
                 raise OutcomeUnknown(f"{call.name} raised {type(error).__name__}: {error}") from error
-            raise
-        if state is not None and result.error is None and not result.is_deferred:
+            else:
+                raise
+        # As in a notebook, what a model's code has done before its error stays.
+        if state is not None and (result.error is None or call.runs_code) and not result.is_deferred:
             store = partial(state.store_changes, may_not_repeat=call.policy.replay == "unsafe")
             try:
                 await on_loop(run_loop, store)()

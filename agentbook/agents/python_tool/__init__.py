@@ -1,6 +1,6 @@
-"""The tool that executes a model's Python code on a run's state (how-to/variables-and-files.md).
+"""The tool that executes a model's Python code in its run's kernel (internals/state.md, The Python tool).
 
-    worker (tool.py, processes.py) → guard.py → interpreter.py
+    worker (tool.py, execution.py, kernels.py, processes.py) → guard.py → kernel.py, shell.py
 
 This package is internal. The child processes import it and must start quickly, so this file imports nothing.
 """

@@ -1,23 +1,28 @@
-"""Collects the tables and figures that the code shows to the user."""
+"""Collects the tables and pictures that the code shows to the user, and announces the output that is not shown."""
 
 # pyright: basic, reportPrivateUsage=true
 
 from __future__ import annotations
 
 import contextlib
-import io
 import sys
+from base64 import b64encode
 from typing import Any
 
 from pydantic import JsonValue
 
 from agentbook.base import codec
+from agentbook.base.codec.arrow_and_images import IMAGE_CLASS
 from agentbook.base.errors import ValueNotJournalable
 from agentbook.base.optional_libraries import loaded_class
 
 BACKEND = f"module://{__package__}.matplotlib_backend"
 
 _FIGURE = "(The user sees a figure.)"
+_IMAGE = "(The user sees an image.)"
+_NOT_SHOWN = "(The HTML or interactive form of this output is not shown to the user. Pictures and tables are shown.)"
+_NOT_SHOWN_CAPTION = "(This output has an HTML or interactive form, which is not shown. The model was told.)"
+_TEXTS = ("text/markdown", "text/plain", "text/latex")
 _ROWS = 100
 _MOST_SHOWN = 21
 """One more than a call keeps, so that the call says that it has left some out."""
@@ -37,28 +42,45 @@ captions: list[tuple[str, str]] = []
 """Its `Reply.captions`."""
 
 
-def display(*values: object) -> None:
-    """Print values, and show the user those that are tables, figures or images."""
-    for value in values:
-        text = present(value)
-        if text:
-            print(text)  # noqa: T201
-
-
-def present(value: Any) -> str:
-    """Show a value to the user if it is a table, a figure or an image. Return the text for the model."""
+def present(value: Any) -> str | None:
+    """Show a table, a figure or an image to the user, and return the text for the model. None for any other value."""
     if any(isinstance(value, loaded_class(*table)) for table in _TABLES):
         head = value.head(_ROWS) if hasattr(value, "head") else value.slice(0, _ROWS)
         caption = f"(The table has {len(value):,} rows. The first {_ROWS} are recorded.)" if len(value) > _ROWS else ""
-        return _show(head, repr(value), caption)
+        return _show(head, _text_of_table(value), caption)
     if isinstance(value, loaded_class("PIL.Image", "Image")):
-        return _show(value, "(The user sees an image.)")
+        return _show(value, _IMAGE)
     if isinstance(value, (loaded_class("matplotlib.figure", "Figure"), loaded_class("matplotlib.axes", "Axes"))):
         _show_figure(value.figure.figure)
         return ""
-    if _is_part_of_figure(value):
-        return ""
-    return repr(value)
+    return "" if _is_part_of_figure(value) else None
+
+
+def _text_of_table(table: Any) -> str:
+    """Return a table's `repr`, with the names of all columns if that leaves some out."""
+    text = repr(table)
+    columns = getattr(table, "column_names" if isinstance(table, loaded_class("pyarrow", "Table")) else "columns", ())
+    names = [str(column) for column in columns if not isinstance(column, tuple)]
+    if all(name in text for name in names):
+        return text
+    return f"{text}\nAll columns: {', '.join(names)}"
+
+
+def present_bundle(bundle: dict[str, Any]) -> str:
+    """Show the picture in one of IPython's MIME bundles, if it has one, and return the text for the model.
+
+    HTML is never shown, because even in a sandboxed frame its scripts can send data away.
+    """
+    for kind in ("image/png", "image/jpeg"):
+        if kind in bundle:
+            data = bundle[kind] if isinstance(bundle[kind], str) else b64encode(bundle[kind]).decode()
+            fields: JsonValue = {"url": f"data:{kind};base64,{''.join(data.split())}"}
+            return _show(codec.Encoded({"$type": "pydantic", "class": IMAGE_CLASS, "fields": fields}), _IMAGE)
+    text = next((str(bundle[kind]) for kind in _TEXTS if kind in bundle), "")
+    if all(kind in _TEXTS for kind in bundle):
+        return text
+    captions.append((_NOT_SHOWN, _NOT_SHOWN_CAPTION))
+    return f"{text}\n{_NOT_SHOWN}".lstrip()
 
 
 def show_open_figures() -> None:
@@ -91,13 +113,6 @@ def _show(value: object, text: str, caption: str = "") -> str:
             shown.append(codec.encode(value))
             captions.append((text, caption))
     return text
-
-
-def is_scaffolding(value: object) -> bool:
-    """Return True for what ``fig, ax = plt.subplots()`` or ``with open(…) as f`` leave. No model expects to keep it."""
-    if isinstance(value, io.IOBase):
-        return value.closed
-    return _is_part_of_figure(value)
 
 
 def _is_part_of_figure(value: Any, depth: int = 2) -> bool:

@@ -1,28 +1,35 @@
-"""One call of the Python tool: executes the code in an interpreter, and words the outcome for the model."""
+"""One call of the Python tool: executes the code in the run's kernel, and words the outcome for the model."""
 
 from __future__ import annotations
 
 import asyncio
 import math
+import os
+import re
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import PurePath
 
-from agentbook.agents.python_tool.messages import Reply
-from agentbook.agents.python_tool.processes import Launch, Pool, Process, in_thread
+from agentbook.agents.python_tool.kernels import Kernels
+from agentbook.agents.python_tool.messages import Manifest, Reply, Request
+from agentbook.agents.python_tool.processes import Process, in_thread
 from agentbook.base import codec
-from agentbook.base.errors import ToolError
-from agentbook.base.ids import root_of
-from agentbook.base.notices import UNCHANGED
-from agentbook.base.state.values import Packed, StoredValue
+from agentbook.base.errors import ToolError, UsageError
+from agentbook.base.notices import UNCHANGED, restart_notice
+from agentbook.base.state import folders
+from agentbook.base.state.links import names_in
+from agentbook.base.state.values import Objects, Packed, StoredValue, pack, parts_of, unpack, unpack_links
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.call_state import StateScope
 from agentbook.durable.calls.tool_call_types import ToolCall
+from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.journal.state_fold import applied, identity_of
 
 _TRANSFER_SECONDS = 300.0
 """The limit for loading the values, and for storing them. A value's own code runs then, and may never return."""
 
-_MOST_PRINTED_BYTES = 100 * 2**20
 _WATCH_SECONDS = 0.2
 
 _RESULT_CHARACTERS = 10_000
@@ -30,35 +37,172 @@ _ERROR_CHARACTERS = 4_000
 _NOTE_CHARACTERS = 300
 _MOST_NAMED = 20
 
+_PATHS = re.compile(r"""'([^'\n]+)'|"([^"\n]+)"|(\S+)$""")
+
 
 class _StoppedError(Exception):
     """The worker stops the code. The arguments are those of the `ToolError`."""
 
 
-async def execute(code: str, seconds: float | None) -> str:
-    """Execute code on the state of the running call. Raises `ToolError` if the code fails."""
+@dataclass
+class _Outcome:
+    """What a kernel has done with one piece of code.
+
+    Attributes:
+        changes: the changed values, or None for a deleted name. Empty if the call is rolled back.
+        is_restored: True if the kernel has replaced an earlier one of the run.
+        has_started: False if the kernel has ended before the code could start.
+    """
+
+    reply: Reply = field(default_factory=Reply)
+    changes: dict[str, Packed | None] = field(default_factory=dict[str, Packed | None])
+    printed: str = ""
+    is_restored: bool = False
+    has_started: bool = False
+
+
+async def execute(code: str, seconds: float | None, env: Sequence[str]) -> str:
+    """Execute code in the kernel of the running call's run. Raises `ToolError` if the code fails."""
     scope = StateScope.current()
+    loop = scope.writer.connection.loop
+    if asyncio.get_running_loop() is not loop:
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(execute(code, seconds, env), loop))
+    if scope.packed:
+        raise UsageError("A tool can call the Python tool only once. Join the pieces of code, or make two calls.")
+    call = _Call(scope, code, seconds, env)
+    outcome = await call.outcome()
+    if not outcome.has_started:  # the kernel was killed while it was idle
+        outcome = await call.outcome()
+    scope.packed.update(outcome.changes)
+    reply = outcome.reply
     redactor = scope.writer.redactor
-    printed, reply, packed = await _outcome(scope, code, seconds)
     ToolCall.show(*map(codec.Encoded, reply.shown))
-    notes = [f"[{_shortened(note, _NOTE_CHARACTERS, redactor)}]" for note in reply.notes[:_MOST_NAMED]]
-    if len(reply.notes) > _MOST_NAMED:
-        notes.append(f"[The same goes for {len(reply.notes) - _MOST_NAMED} more variables.]")
-    transcript = _for_the_user(printed, reply, notes)
+    notes = _notes(reply, call.manifest if outcome.is_restored else None, redactor)
+    transcript = _for_the_user(outcome.printed, reply, notes)
     output = CallOutput.current()
     if output is not None:
         output.keep(_shortened(transcript, _RESULT_CHARACTERS, redactor))
+    summary = _summary(scope.values, outcome)
     if reply.error is not None:
         kind, trace = reply.error
+        _warn_of_users_file(kind, trace, scope.values)
         texts = [_shortened(text, _ERROR_CHARACTERS, redactor).rstrip() for text in (transcript, trace)]
-        raise ToolError(kind, "\n".join(filter(None, [*texts, UNCHANGED, *notes])))
-    deleted = [name for name in dict.fromkeys(reply.deleted) if name in scope.state]
-    for name in deleted:
-        del scope.state[name]
-    scope.packed.update(packed)
-    texts = [_shortened(text, _RESULT_CHARACTERS, redactor).rstrip() for text in (printed, reply.value)]
-    summary = _summary(scope.values, packed, deleted)
-    return "\n".join(filter(None, [*texts, summary, *notes])) or "[No output.]"
+        raise ToolError(kind, "\n".join(filter(None, [*texts, summary if outcome.changes else UNCHANGED, *notes])))
+    texts = [_shortened(text, _RESULT_CHARACTERS, redactor).rstrip() for text in (outcome.printed, reply.value)]
+    return "\n".join(["\n".join(filter(None, [*texts, summary])) or "[No output.]", *notes])
+
+
+class _Call:
+    """Executes code on the state of a scope.
+
+    Attributes:
+        manifest: that of the run's previous call of the tool, if there was one.
+    """
+
+    def __init__(self, scope: StateScope, code: str, seconds: float | None, env: Sequence[str]) -> None:
+        self._scope = scope
+        self._code = code
+        self._seconds = seconds
+        self._environment = {name: os.environ[name] for name in env if name in os.environ}
+        self.manifest: Manifest | None = None
+        stored = scope.values.get(folders.KERNEL)
+        if stored is not None:
+            self.manifest = Manifest.model_validate_json(unpack(folders.KERNEL, stored, scope.objects))
+
+    async def outcome(self) -> _Outcome:
+        writer = self._scope.writer
+        kernels = Kernels.of(writer.connection)
+        history = "" if self.manifest is None else self.manifest.history
+        async with kernels.lend(writer.place.run, history, writer.redactor) as kernel:
+            outcome = _Outcome(is_restored=kernel.values is None and self.manifest is not None)
+            try:
+                await self._converse(kernel, outcome)
+            except (_StoppedError, EOFError, OSError, ValueError) as error:
+                await in_thread(kernel.end)
+                kernels.check_open()
+                outcome.has_started |= isinstance(error, _StoppedError)
+                outcome.reply = Reply(error=_failure(error, kernel.exit_code))
+            outcome.printed = kernel.take_printed()
+        return outcome
+
+    async def _converse(self, kernel: Process, outcome: _Outcome) -> None:
+        try:
+            async with asyncio.timeout(_TRANSFER_SECONDS):
+                await in_thread(lambda: kernel.begin(self._request(kernel), self._scope.objects))
+            outcome.has_started = True
+            await _watch(kernel, self._seconds)
+            async with asyncio.timeout(_TRANSFER_SECONDS):
+                outcome.reply, packed = await in_thread(kernel.reply, self._scope.objects)
+        except TimeoutError:
+            message = f"Loading or storing the variables took more than {_TRANSFER_SECONDS:g} s."
+            raise _StoppedError("TimeoutError", message) from None
+        manifest = outcome.reply.manifest
+        if manifest is None:
+            return
+        changes = {**dict.fromkeys(outcome.reply.deleted), **packed}
+        kernel.values = applied(self._scope.values, {name: value and value.stored for name, value in changes.items()})
+        kernel.links = packed[folders.LINKS].objects if folders.LINKS in packed else self._objects_of_links()
+        # What a library holds depends on the earlier code, on the values that it has read, and on each restart.
+        steps = [identity_of(self._scope.values), outcome.is_restored, self._code, identity_of(kernel.values)]
+        kernel.history = manifest.history = codec.digest(steps)
+        outcome.changes = {**changes, folders.KERNEL: pack(folders.KERNEL, manifest.model_dump_json().encode())}
+
+    def _objects_of_links(self) -> Objects:
+        stored = self._scope.values.get(folders.LINKS)
+        return {} if stored is None else self._objects_of(stored)
+
+    def _objects_of(self, stored: StoredValue) -> Objects:
+        objects = self._scope.objects
+        return {digest: objects[digest] for digest in (stored.sha256, *parts_of(stored, objects[stored.sha256]))}
+
+    def _request(self, kernel: Process) -> Request:
+        values = self._scope.values
+        objects = self._scope.objects
+        held = kernel.values or {}
+        to_load = {name for name, stored in values.items() if held.get(name) != stored} - {folders.KERNEL}
+        if kernel.values is not None and held.get(folders.LINKS) != values.get(folders.LINKS):
+            # Another tool may have replaced a shared object with an equal one.
+            undone = set(unpack_links(held, kernel.links)) - set(unpack_links(values, objects))
+            to_load |= {name for name in names_in(undone) if name in values and values[name].form == "data"}
+        if to_load and folders.LINKS in values:
+            to_load.add(folders.LINKS)
+        sent = {digest for name in to_load for digest in self._objects_of(values[name])}
+        return Request(
+            code=self._code,
+            environment=self._environment,
+            values=values,
+            to_load=sorted(to_load),
+            restored=self.manifest if kernel.values is None else None,
+            known=list(objects),
+            sent=list(sent),
+        )
+
+
+def _notes(reply: Reply, restored: Manifest | None, redactor: Redactor) -> list[str]:
+    notes = [f"[{_shortened(note, _NOTE_CHARACTERS, redactor)}]" for note in reply.notes[:_MOST_NAMED]]
+    if len(reply.notes) > _MOST_NAMED:
+        notes.append(f"[The same goes for {len(reply.notes) - _MOST_NAMED} more variables.]")
+    if restored is not None:
+        notes.append(restart_notice(_listed(restored.unstored)))
+    return notes
+
+
+def _warn_of_users_file(kind: str, trace: str, values: Mapping[str, StoredValue]) -> None:
+    """Tell the user if an error names a file that is in their folder, and not in the run's."""
+    message = trace.rpartition(f"{kind}: ")[2]
+    for found in _PATHS.findall(message)[:_MOST_NAMED]:
+        path = PurePath("".join(found))
+        name = folders.FILE + path.as_posix()
+        is_in_run = any(other == name or other.startswith(f"{name}/") for other in values)
+        if path.is_absolute() or not path.name or is_in_run:
+            continue
+        # Unlike those of `Path`, these functions accept any text.
+        if os.path.isfile(path) or (kind == "FileNotFoundError" and os.path.isdir(path)):  # noqa: PTH112, PTH113
+            warn(
+                f"The model's code did not find {path.as_posix()!r}. It is in your folder, but a run has its own "
+                'working directory. To give it the files of a folder, write python_tool(agentbook.files("folder")).'
+            )
+            return
 
 
 def _for_the_user(printed: str, reply: Reply, notes: list[str]) -> str:
@@ -74,58 +218,23 @@ def _for_the_user(printed: str, reply: Reply, notes: list[str]) -> str:
     return text
 
 
-async def _outcome(scope: StateScope, code: str, seconds: float | None) -> tuple[str, Reply, dict[str, Packed]]:
-    """Return what the code has printed, the interpreter's reply, and the changed values."""
-    writer = scope.writer
-    pool = Pool.of(writer.connection)
-    process = await pool.take(root_of(writer.place.run), Launch.without_secrets(writer.redactor))
-    try:
-        reply, packed = await _converse(process, scope, code, seconds)
-    except (_StoppedError, EOFError, OSError, ValueError) as error:
-        printed = await pool.discard(process)
-        pool.check_open()
-        return printed, Reply(error=_failure(error, process.exit_code)), {}
-    except BaseException:
-        await pool.discard(process)
-        raise
-    if not reply.is_reusable:
-        return await pool.discard(process), reply, packed
-    printed = process.printed()
-    pool.keep(process)
-    return printed, reply, packed
-
-
-async def _converse(
-    process: Process, scope: StateScope, code: str, seconds: float | None
-) -> tuple[Reply, dict[str, Packed]]:
-    try:
-        async with asyncio.timeout(_TRANSFER_SECONDS):
-            await in_thread(process.begin, code, scope.values, scope.objects)
-        await _watch(process, seconds)
-        async with asyncio.timeout(_TRANSFER_SECONDS):
-            return await in_thread(process.reply, scope.objects)
-    except TimeoutError:
-        message = f"Loading or storing the variables took more than {_TRANSFER_SECONDS:g} s."
-        raise _StoppedError("TimeoutError", message) from None
-
-
-async def _watch(process: Process, seconds: float | None) -> None:
-    """Wait until the code has finished, unless it takes too long or would fill the disk. Preview its prints."""
+async def _watch(kernel: Process, seconds: float | None) -> None:
+    """Wait until the code has finished, unless it takes too long or exceeds a limit. Preview its prints."""
     deadline = time.monotonic() + (seconds or math.inf)
-    finished = in_thread(process.wait)
+    finished = in_thread(kernel.wait)
     output = CallOutput.current()
     try:
         while True:
             await asyncio.wait([finished], timeout=min(_WATCH_SECONDS, deadline - time.monotonic()))
+            exceeded = kernel.exceeded_limit()
+            if exceeded is not None:
+                raise _StoppedError(*exceeded)
             if finished.done():
                 return finished.result()
             if output is not None:
-                output.preview(process.newly_printed())
+                output.preview(kernel.newly_printed())
             if time.monotonic() >= deadline:
                 raise _StoppedError("TimeoutError", f"The code was stopped after its timeout of {seconds:g} s.")
-            if process.printed_size() > _MOST_PRINTED_BYTES:
-                limit = _MOST_PRINTED_BYTES // 2**20
-                raise _StoppedError("TooMuchOutput", f"The code was stopped after it had printed {limit} MB.")
     finally:
         finished.cancel()
 
@@ -141,11 +250,14 @@ def _failure(error: Exception, exit_code: int | None) -> tuple[str, str]:
     return "ProcessEnded", f"The Python process ended with exit code {exit_code}: it has exited, crashed or was killed."
 
 
-def _summary(before: Mapping[str, StoredValue], packed: Mapping[str, Packed], deleted: list[str]) -> str:
+def _summary(before: Mapping[str, StoredValue], outcome: _Outcome) -> str:
+    changes = folders.without_internal(outcome.changes)
+    packed = {name: value.stored for name, value in changes.items() if value is not None}
+    unstored = outcome.reply.manifest.unstored if outcome.reply.manifest else []
     groups = {
         "Created": [name for name in packed if name not in before],
-        "Changed": [name for name in packed if name in before and packed[name].stored.sha256 != before[name].sha256],
-        "Deleted": deleted,
+        "Changed": [name for name in packed if name in before and packed[name].sha256 != before[name].sha256],
+        "Deleted": [name for name in before if name in changes and name not in packed and name not in unstored],
     }
     sentences = [f"{verb}: {_listed(sorted(names))}." for verb, names in groups.items() if names]
     return f"[{' '.join(sentences)}]" if sentences else ""

@@ -1,4 +1,4 @@
-"""The matplotlib backend of an interpreter, in which ``plt.show()`` shows the open figures to the user."""
+"""The matplotlib backend of a kernel, in which ``plt.show()`` shows the open figures to the user."""
 
 # pyright: basic, reportPrivateUsage=true
 

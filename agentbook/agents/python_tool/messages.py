@@ -1,6 +1,6 @@
-"""What the worker and an interpreter say to each other. A message is JSON, followed by raw objects.
+"""What the worker and a kernel say to each other. A message is JSON, followed by raw objects.
 
-    worker: Request        interpreter: ClassWanted*, Phase("started"), Phase("finished"), Reply
+    kernel: Ready, once        worker: Request        kernel: ClassWanted*, Phase("started"), Phase("finished"), Reply
 
 The worker answers each `ClassWanted` with `Definition`. The model's code can write to the pipe, so the worker validates
 what it reads, and nothing in it is a pickle that the worker loads.
@@ -22,23 +22,49 @@ _LENGTH = struct.Struct("!Q")
 _MARK = b"\0abk"
 
 
-class Request(BaseModel):
-    """Code to execute. Its objects are those of the state that the interpreter lacks.
+class Manifest(BaseModel):
+    """What a run's state says about its kernel, under the name `folders.KERNEL`.
 
     Attributes:
-        digests: of all objects of the state. The interpreter forgets any other.
+        history: a digest of all calls so far. So two states are equal only after equal code, whatever a library holds.
+        unstored: the variables and files that exist only in the kernel.
+        folders: the empty ones.
+        modules: those that the code has imported from the run's files.
+    """
+
+    history: str = ""
+    unstored: list[str] = []
+    folders: list[str] = []
+    modules: list[str] = []
+
+
+class Ready(BaseModel):
+    type: Literal["ready"] = "ready"
+    pid: int
+
+
+class Request(BaseModel):
+    """Code to execute. Its objects are those of the values `to_load`.
+
+    Attributes:
+        environment: the variables that the user has named.
+        restored: what the run's previous kernel has left, if this is its first request.
+        known: the digests of all objects of the state, which the reply leaves out.
         sent: the digests of the message's objects, in their order.
     """
 
     type: Literal["request"] = "request"
     code: str
+    environment: dict[str, str]
     values: Values
-    digests: list[str]
+    to_load: list[str]
+    restored: Manifest | None
+    known: list[str]
     sent: list[str]
 
 
 class ClassWanted(BaseModel):
-    """Stored data names a class that the interpreter lacks, such as a dataclass of the user's notebook."""
+    """Stored data names a class that the kernel lacks, such as a dataclass of the user's notebook."""
 
     type: Literal["class"] = "class"
     name: str
@@ -61,11 +87,11 @@ class Reply(BaseModel):
 
     Attributes:
         value: the `repr` of the last expression.
-        error: the name of the exception and its traceback. If it is set, nothing has changed.
+        error: the name of the exception and its traceback.
         shown: serialized values for the user.
         captions: the texts that the model gets for those values, each with what the user reads in its place.
         notes: what the model should know about values that could not be loaded or kept.
-        is_reusable: False if the code has left something in the process that a new one would not have.
+        manifest: without its `history`. None if the changes cannot be stored, so that the kernel must end.
     """
 
     type: Literal["reply"] = "reply"
@@ -76,10 +102,10 @@ class Reply(BaseModel):
     packed: Values = {}
     deleted: list[str] = []
     notes: list[str] = []
-    is_reusable: bool = False
+    manifest: Manifest | None = None
 
 
-Message = Request | ClassWanted | Definition | Phase | Reply
+Message = Ready | Request | ClassWanted | Definition | Phase | Reply
 
 _MESSAGE: TypeAdapter[Message] = TypeAdapter(Annotated[Message, Field(discriminator="type")])
 

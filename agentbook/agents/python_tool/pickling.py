@@ -51,13 +51,11 @@ class Pickler(cloudpickle.Pickler):
     """Pickles equal definitions equally in every process, and the functions of the model's code without their globals.
 
     Attributes:
-        has_definitions: True if it has met a module, or a function or class that cannot be imported.
         has_own_classes: True if it has met a class that the codec could not find by its name.
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        self.has_definitions = False
         self.has_own_classes = False
         self._own_cells: set[int] = set()
 
@@ -71,9 +69,7 @@ class Pickler(cloudpickle.Pickler):
             return load_cell, ()  # its function fills it afterwards, because the content may refer to that function
         if kind is types.CodeType:
             return self._reduce_code(obj)
-        reduced = self._reduce_definition(obj)
-        self.has_definitions |= reduced is not NotImplemented
-        return reduced
+        return self._reduce_definition(obj)
 
     def _reduce_code(self, code: types.CodeType) -> Any:
         # A cell's file name holds the kernel's process id. With it, each restart would seem to change the function.
@@ -128,13 +124,6 @@ def _register(class_id: str, cls: type) -> None:
     _class_ids[cls] = class_id
 
 
-def forget_definitions() -> None:
-    """Let the next pickles create their classes again, as they would in a new process."""
-    _classes.clear()
-    _class_ids.clear()
-    submodules.clear()
-
-
 def _reduce_own_function(function: types.FunctionType) -> Any:
     """Leave out the globals, so that the function sees the variables as they are when it is called."""
     attributes = {name: getattr(function, name) for name in _ATTRIBUTES} | vars(function)
@@ -182,7 +171,7 @@ def load_module(name: str, parts: list[str]) -> types.ModuleType:
 
 
 def pickle_class(cls: type) -> bytes:
-    """Pickle one of the user's classes for an interpreter, which cannot import a script or a notebook."""
+    """Pickle one of the user's classes for a kernel, which cannot import a script or a notebook."""
     if NOTEBOOK in sys.modules:
         cloudpickle.register_pickle_by_value(sys.modules[NOTEBOOK])
     file = io.BytesIO()
@@ -192,10 +181,9 @@ def pickle_class(cls: type) -> bytes:
 
 @dataclass(frozen=True)
 class Fingerprint:
-    """Tells whether an object has changed within one process. The flags are those of `Pickler`."""
+    """Tells whether an object has changed within one process. The flag is that of `Pickler`."""
 
     digest: bytes
-    has_definitions: bool
     has_own_classes: bool
     cells: object = field(compare=False, repr=False)
     """Keeps the objects whose addresses were hashed, so that no other object gets one of those."""
@@ -228,4 +216,4 @@ def fingerprint(value: object) -> Fingerprint:
     file = _Hash()
     pickler = _FingerprintPickler(file, protocol=5, buffer_callback=lambda buffer: file.write(buffer.raw()))
     pickler.dump(value)
-    return Fingerprint(file.sha256.digest(), pickler.has_definitions, pickler.has_own_classes, pickler.cells)
+    return Fingerprint(file.sha256.digest(), pickler.has_own_classes, pickler.cells)

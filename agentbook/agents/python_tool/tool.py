@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import inspect
 import keyword
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from importlib.util import find_spec
-from typing import Any
+from typing import Any, cast
 
 from agentbook.agents.authoring.reloading import note_variables
 from agentbook.agents.authoring.tools import Tool, tool
@@ -14,14 +14,14 @@ from agentbook.base.errors import ConfigError, MissingExtra
 from agentbook.base.state import folders
 from agentbook.base.state.values import Pickler, StoredValue, outline
 from agentbook.durable.calls.call_policy import OPTIONS, TOOL, Approve, CallPolicy
+from agentbook.durable.calls.rereads import Checking
+from agentbook.durable.journal.fenced_writer import Writer
 
 _DESCRIPTION = """\
-Run Python code, and import what it needs. You get what it prints, and the value of its last expression.
-The user also sees matplotlib figures, and a table that is the last expression or is passed to display().
-Variables, imports, functions and the files in the working directory are kept for later calls. A call that fails \
-changes none of them.
-Figures, open files, generators, library settings and random seeds are not kept, and two variables do not stay the \
-same object."""
+Run Python code as a cell of a Jupyter notebook, and import what it needs. All calls share one kernel and one working \
+directory.
+You get what the code prints, and the value of its last expression.
+The user also sees matplotlib figures, and a table that is the last expression or is passed to display()."""
 
 _MOST_LISTED = 50
 _LISTING_CHARACTERS = 8_000
@@ -36,12 +36,16 @@ def python_tool(
     *,
     approve: Approve = True,
     timeout: float | None = 60.0,
+    env: Sequence[str] = (),
     **variables: object,
 ) -> Tool[..., object]:
     """Return a tool named ``python``, which executes the model's code on the run's variables and files.
 
-    Each run starts with a copy of the variables, so your own objects never change. A call that fails, times out or is
-    interrupted changes nothing. Read the outcome from `Run.state`.
+    Each run has its own kernel, in which the calls behave as the cells of a notebook. It starts with a copy of the
+    variables, so your own objects never change. Read the outcome from `Run.state`.
+
+    A call that times out, crashes or is stopped changes nothing. The kernel then restarts, as it does in a fork or on
+    another worker: the variables and files are restored, and the model is told that anything else is lost.
 
     **This is no sandbox.** The code runs in a child process with your permissions. What it does outside its variables
     and its working directory is not rolled back, and may be repeated after a crash or in a fork.
@@ -50,11 +54,13 @@ def python_tool(
         values: Files from `agentbook.files`, and variables that are named like an option, such as ``{"name": "Ada"}``.
         approve: As for `tool`. By default, each piece of code waits for an approval.
         timeout: The seconds after which the code is stopped, not counting the time to load its variables.
+        env: The names of environment variables that the code needs. It gets only these, and basic ones such as
+            ``PATH``. The code can print their values, so name a credential in ``agentbook.open(secrets=…)`` too.
         variables: The variables with which each new run starts.
 
     Raises:
         ConfigError: An option or the name of a variable is invalid.
-        MissingExtra: cloudpickle is not installed.
+        MissingExtra: IPython or cloudpickle is not installed.
 
     Example:
         >>> from agentbook import Agent, ScriptedModel, ToolCall, python_tool
@@ -64,7 +70,7 @@ def python_tool(
         >>> run.wait(), run.state["total"]
         ('Done.', 7)
     """
-    if find_spec("cloudpickle") is None:
+    if find_spec("cloudpickle") is None or find_spec("IPython") is None:
         raise MissingExtra("python_tool", "notebook")
     _check_mapping(values)
     for name in sorted(variables.keys() & _RESERVED):
@@ -76,7 +82,17 @@ def python_tool(
         _check_name(name)
     note_variables(initial)
     policy = CallPolicy(replay="safe", read_only=True, state=True, approve=approve, timeout=timeout)
-    return PythonTool(initial, policy)
+    return PythonTool(initial, policy, _checked_env(env))
+
+
+def _checked_env(env: object) -> tuple[str, ...]:
+    names = tuple(cast("Sequence[object]", env)) if isinstance(env, list | tuple) else (None,)
+    if not all(isinstance(name, str) and name and "=" not in name for name in names):
+        raise ConfigError(
+            "python_tool: env= takes a list of the names of environment variables, such as env=['DATABASE_URL']. For "
+            "a variable named env, write python_tool({'env': …})."
+        )
+    return cast("tuple[str, ...]", names)
 
 
 def _check_mapping(values: object) -> None:
@@ -103,11 +119,12 @@ class PythonTool(Tool[..., object]):
 
     runs_code = True
 
-    def __init__(self, variables: Mapping[str, object], policy: CallPolicy) -> None:
+    def __init__(self, variables: Mapping[str, object], policy: CallPolicy, env: Sequence[str]) -> None:
         self._variables = variables
+        self._env = env
         outlines = {name: outline(value) for name, value in variables.items()}
         description = _described({name: (value["kind"], value.get("columns", "")) for name, value in outlines.items()})
-        super().__init__(_function(policy.timeout), description=description, **policy.as_tool_options())
+        super().__init__(_function(policy.timeout, env), description=description, **policy.as_tool_options())
 
     def _adopt(self, policy: CallPolicy) -> None:
         policy.checked(TOOL, f"Tool {self.name}")
@@ -115,7 +132,7 @@ class PythonTool(Tool[..., object]):
             raise ConfigError(f"Tool {self.name} works on the run's variables and files, so it needs state=True.")
         super()._adopt(policy._replace(timeout=None))
         self._options = policy
-        self.function = _function(policy.timeout)
+        self.function = _function(policy.timeout, self._env)
 
     def __getattr__(self, option: str) -> Any:
         if option == "timeout":
@@ -132,10 +149,10 @@ class PythonTool(Tool[..., object]):
         return super().with_options(**{"timeout": self._options.timeout, **options})
 
     def _copy(self, policy: CallPolicy) -> PythonTool:
-        return PythonTool(self._variables, policy)
+        return PythonTool(self._variables, policy, self._env)
 
     def __reduce__(self) -> tuple[object, ...]:
-        return PythonTool, (self._variables, self._options)
+        return PythonTool, (self._variables, self._options, self._env)
 
     @property
     def initial_values(self) -> Mapping[str, object]:
@@ -148,7 +165,17 @@ class PythonTool(Tool[..., object]):
         return pickling.Pickler
 
     def description_for(self, initial: Mapping[str, StoredValue]) -> str:
-        return _described({name: (stored.kind, stored.columns) for name, stored in initial.items()})
+        return _described(
+            {name: (stored.kind, stored.columns) for name, stored in folders.without_internal(initial).items()}
+        )
+
+    def warm_up(self, writer: Writer) -> None:
+        if Checking.innermost() is not None:
+            return  # a check executes no code of the model's
+        from agentbook.agents.python_tool.kernels import Kernels
+
+        connection = writer.connection
+        connection.loop.call_soon_threadsafe(lambda: Kernels.of(connection).warm_up(writer.place.run, writer.redactor))
 
     @property
     def is_plain_function(self) -> bool:
@@ -161,11 +188,11 @@ class PythonTool(Tool[..., object]):
         return {"name": [self.name, self.policy.replay], "description": _DESCRIPTION, "code": code}
 
 
-def _function(seconds: float | None) -> Callable[[str], Awaitable[str]]:
+def _function(seconds: float | None, env: Sequence[str]) -> Callable[[str], Awaitable[str]]:
     async def python(code: str) -> str:
         from agentbook.agents.python_tool.execution import execute
 
-        return await execute(code, seconds)
+        return await execute(code, seconds, env)
 
     return python
 

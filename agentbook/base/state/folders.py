@@ -6,12 +6,23 @@ import os
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
+from typing import TypeVar
 
 from agentbook.base import system
 from agentbook.base.errors import UsageError, ValueNotJournalable
 
+T = TypeVar("T")
+
 FILE = "./"
 """The start of each name that stands for a file. Every other name is a variable."""
+
+KERNEL = "__kernel__"
+"""The name of what a new kernel of the Python tool must know about the earlier ones."""
+
+LINKS = "__links__"
+"""The name of the links among a state's variables."""
+
+INTERNAL = frozenset({KERNEL, LINKS})
 
 MOST_NAMES = 2_000
 """The limit of a state's variables and files together. One record must be able to list them all."""
@@ -55,22 +66,34 @@ def files(folder: str | os.PathLike[str]) -> dict[str, bytes]:
     if not root.is_dir():
         raise UsageError(f"{root} is not a folder. Pass the folder whose files the run should start with.")
     found: dict[str, bytes] = {}
-    for path in _walk(root):
-        name = FILE + path.relative_to(root).as_posix()
-        _check_count(len(found) + 1)
-        check_size(name, path.stat().st_size)
-        found[name] = path.read_bytes()
+    for name, path in entries(root):
+        if is_storable_file(path):
+            _check_count(len(found) + 1)
+            check_size(name, path.stat().st_size)
+            found[name] = path.read_bytes()
     return found
 
 
-def _walk(folder: Path) -> Iterator[Path]:
+def entries(folder: Path, prefix: str = FILE) -> Iterator[tuple[str, Path]]:
+    """Yield the name and the path of everything in a folder, except the folders whose entries are yielded."""
     for path in sorted(folder.iterdir()):
-        if path.name in _IGNORED or path.is_symlink():
-            continue
-        if path.is_dir():
-            yield from _walk(path)
-        elif path.is_file():
-            yield path
+        if is_storable_folder(path) and any(path.iterdir()):
+            yield from entries(path, f"{prefix}{path.name}/")
+        else:
+            yield prefix + path.name, path
+
+
+def is_storable_file(path: Path) -> bool:
+    return path.name not in _IGNORED and not path.is_symlink() and path.is_file()
+
+
+def is_storable_folder(path: Path) -> bool:
+    return path.name not in _IGNORED and not path.is_symlink() and path.is_dir()
+
+
+def without_internal(values: Mapping[str, T]) -> dict[str, T]:
+    """Return the variables and files of a state or of its changes, as users and tools see them."""
+    return {name: value for name, value in values.items() if name not in INTERNAL}
 
 
 def _create(path: Path, data: bytes) -> None:
@@ -97,8 +120,9 @@ def write_files(contents: Mapping[str, bytes], folder: Path, write: Callable[[Pa
 
 def check_names(names: Collection[str]) -> None:
     """Raise `ValueNotJournalable` unless one state can have all these names."""
-    _check_count(len(names))
-    for name in names:
+    own = [name for name in names if name not in INTERNAL]
+    _check_count(len(own))
+    for name in own:
         check_name(name)
         parent = name.rpartition("/")[0]
         while parent.startswith(FILE):
@@ -112,6 +136,8 @@ def check_name(name: object) -> None:
     if not isinstance(name, str) or not _VISIBLE.fullmatch(name) or len(name.encode()) > _LONGEST_NAME:
         reason = f"a name must be a printable string of 1 to {_LONGEST_NAME} bytes"
         raise ValueNotJournalable(f"state[{name!r:.80}]", reason)
+    if name in INTERNAL:
+        raise ValueNotJournalable(f"state[{name!r}]", "agentbook uses that name, so choose another")
     if name.startswith(FILE) and not all(map(_is_plain_segment, _segments(name))):
         reason = "a file needs a plain path inside the run's folder, such as './src/app.py'"
         raise ValueNotJournalable(f"state[{name!r}]", reason)

@@ -13,11 +13,11 @@ import hashlib
 import pickle
 import re
 import zlib
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, islice, pairwise
 from typing import Annotated, Any, Literal, NamedTuple, cast
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, ValidationError
 from pydantic_core import from_json, to_json
 
 from agentbook.base import codec
@@ -25,7 +25,7 @@ from agentbook.base.codec.buffers import Buffers, out_of_band
 from agentbook.base.codec.scalars import escape_surrogates
 from agentbook.base.errors import JournalError, UsageError, ValueNotJournalable
 from agentbook.base.optional_libraries import loaded_class
-from agentbook.base.state import folders, pickles
+from agentbook.base.state import folders, links, pickles
 
 Form = Literal["data", "file", "pickle"]
 """``data`` is serialized by the codec. A ``pickle`` is code, which only the Python tool's process loads unasked."""
@@ -40,6 +40,9 @@ DIGEST = r"^[0-9a-f]{64}$"
 
 _PART_BYTES = 64 * 1024
 """The average size of a part that holds small buffers. It limits a value to a few thousand objects."""
+
+_WITH_LINKS = "$links"
+"""Marks data that holds an object in several places. The codec escapes such a key of a dict."""
 
 _SHORT_TEXT = 60
 _COLUMNS_TEXT = 2000
@@ -72,7 +75,8 @@ class StoredValue(BaseModel):
 def _validated(values: Mapping[str, StoredValue | None]) -> Mapping[str, StoredValue | None]:
     for name, value in values.items():
         try:
-            folders.check_name(name)
+            if name not in folders.INTERNAL:
+                folders.check_name(name)
         except ValueNotJournalable as error:
             raise ValueError(f"invalid name {name!r:.80}: {error.reason}") from None
         if value is not None and (value.form == "file") != name.startswith(folders.FILE):
@@ -124,6 +128,9 @@ def pack(name: str, value: object, pickler: Pickler | None = None, known: Collec
     try:
         with out_of_band(buffers):
             body = codec.encode(value, path)
+        shared = links.find({"": value})
+        if shared:
+            body = {_WITH_LINKS: cast("JsonValue", shared), "value": body}
         packed = _packed(value, "data", body, buffers, known)
         if packed.stored.sha256 not in known:
             for check in buffers.checks:
@@ -232,9 +239,13 @@ def unpack(name: str, stored: StoredValue, objects: Objects) -> Any:
     body, buffers = _opened(stored, objects)
     try:
         with out_of_band(buffers):
-            return codec.decode(body)
-    except RecursionError as error:
+            if not (isinstance(body, dict) and _WITH_LINKS in body):
+                return codec.decode(body)
+            variables = {"": codec.decode(body.get("value"))}
+        links.join(variables, links.LINKS.validate_python(body[_WITH_LINKS]))
+    except (RecursionError, ValidationError) as error:
         raise _malformed(stored) from error
+    return variables[""]
 
 
 def unpickle(name: str, stored: StoredValue, objects: Objects) -> Any:
@@ -266,6 +277,52 @@ def _split(data: bytes, sizes: list[int]) -> list[memoryview]:
     if sum(sizes) != len(data) or min(sizes, default=0) < 0:
         raise ValueError("the sizes of the buffers do not match their object")
     return [memoryview(data)[start:end] for start, end in pairwise(accumulate(sizes, initial=0))]
+
+
+class _StoredLinks(BaseModel):
+    """The content of `folders.LINKS`.
+
+    Attributes:
+        digests: those of the linked variables. If one has been replaced since, its places no longer count.
+    """
+
+    model_config = ConfigDict(defer_build=codec.DEFER_BUILD)
+
+    digests: dict[str, str]
+    links: list[links.Link]
+
+
+def links_among(variables: Mapping[str, object], values: Mapping[str, StoredValue]) -> dict[str, Packed]:
+    """Find the links among some variables, which are stored as `values`. See `pack_links`."""
+    # Data comes first: other tools can change it, and then its objects must replace the copies in pickles.
+    groups = [
+        {name: variables[name] for name in sorted(variables) if values[name].form == form}
+        for form in ("data", "pickle")
+    ]
+    return pack_links(links.find(*groups), values)
+
+
+def pack_links(found: Iterable[links.Link], values: Mapping[str, StoredValue]) -> dict[str, Packed]:
+    """Return `folders.LINKS` for the links among some variables, if there are any. Each has its inner ones itself."""
+    among = sorted((link for link in found if len(links.names_in([link])) > 1), key=repr)
+    if not among:
+        return {}
+    digests = {name: values[name].sha256 for name in sorted(links.names_in(among))}
+    stored = _StoredLinks.model_construct(digests=digests, links=among)
+    return {folders.LINKS: pack(folders.LINKS, stored.model_dump_json().encode())}
+
+
+def unpack_links(values: Mapping[str, StoredValue], objects: Objects) -> list[links.Link]:
+    """Return the links among the variables of a state. Raises `JournalError` if they are malformed."""
+    if folders.LINKS not in values:
+        return []
+    try:
+        stored = _StoredLinks.model_validate_json(unpack(folders.LINKS, values[folders.LINKS], objects))
+    except ValidationError as error:
+        raise _malformed(values[folders.LINKS]) from error
+    intact = {name for name, digest in stored.digests.items() if name in values and values[name].sha256 == digest}
+    found = (tuple(place for place in link if place and place[0] in intact) for link in stored.links)
+    return [link for link in found if len(link) > 1]
 
 
 def outline(value: Any) -> dict[str, Any]:

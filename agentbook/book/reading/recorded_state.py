@@ -37,7 +37,7 @@ class RecordedState(Mapping[str, Any]):
         is_trusted: bool,
         why_not_load: Callable[[Values], str | None] = lambda _: None,
     ) -> None:
-        self._values = values
+        self._values = folders.without_internal(values)
         self._fetch = fetch
         self._is_trusted = is_trusted
         self._why_not_load = why_not_load

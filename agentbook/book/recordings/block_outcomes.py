@@ -12,7 +12,7 @@ from agentbook.base import codec
 from agentbook.base.differences import first_difference
 from agentbook.base.errors import NotRecorded
 from agentbook.book.recordings.exchanges import BlockExchange, Json
-from agentbook.book.recordings.recorded_model import RunChoice, book_in, changed_request, masked_keys, renamed_keys
+from agentbook.book.recordings.recorded_model import RunChoice, book_in, changed_request, comparable, renamed_keys
 from agentbook.models.model import BlockCall
 
 _MOST_POLLS = 20
@@ -87,8 +87,8 @@ def _subject(call: BlockCall) -> str:
 
 
 def _masked(call: BlockCall) -> str:
-    return masked_keys(to_json(call.request).decode(), call.run)
+    return comparable(to_json(call.request).decode(), call.run)
 
 
 def _match_key(call: BlockCall) -> str:
-    return masked_keys(codec.canonical(call.request).decode("utf-8", "surrogatepass"), call.run)
+    return comparable(codec.canonical(call.request).decode("utf-8", "surrogatepass"), call.run)

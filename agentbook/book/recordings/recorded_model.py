@@ -18,6 +18,7 @@ from agentbook.base import codec
 from agentbook.base.differences import first_difference
 from agentbook.base.errors import ConfigError, NotRecorded
 from agentbook.base.ids import BOOK_PREFIX, root_of
+from agentbook.base.notices import AFTER_RESTART, RESTARTED
 from agentbook.book import LoadedRun, Run
 from agentbook.book.reading.export import load
 from agentbook.book.recordings.exchanges import RECORDING, AnyExchange, Exchange, read, recorded_in
@@ -31,6 +32,7 @@ Reply = TypeVar("Reply", ModelReply, AssistantMessage)
 Found = TypeVar("Found", bound=AnyExchange)
 
 _HOW_TO_RECORD = "To record again, run it once with the live model and export that run with `run.export(path)`."
+_RESTART_NOTICE = re.compile(rf"\\+n{re.escape(RESTARTED)}.*?{re.escape(AFTER_RESTART)}")
 
 
 class RecordedModel:
@@ -229,7 +231,12 @@ def _match_key(request: ModelRequest, run: str) -> str:
     text = codec.canonical(codec.encode(without_times(request).model_dump(), "request")).decode(
         "utf-8", "surrogatepass"
     )
-    return masked_keys(text, run)
+    return comparable(text, run)
+
+
+def comparable(request: str, run: str) -> str:
+    """Leave out of a request's JSON what differs between equal runs: their ids, and when a kernel was restarted."""
+    return masked_keys(_RESTART_NOTICE.sub("", request), run)
 
 
 def without_time(reply: Reply) -> Reply:

@@ -41,7 +41,7 @@ class CallOutput(Scope):
     Attributes:
         in_cell: True if a notebook cell is waiting for the call, and so displays its output too.
         on_end: functions to call before this call ends, while they can still add output.
-        changed: what the call has changed in its run's state. Only the record of a return may list it.
+        changed: what the call has changed in its run's state. Only a return or an error of a model's code keeps it.
         kept: as in `ToolResult`.
     """
 

@@ -6,35 +6,48 @@ import asyncio
 import tempfile
 from collections.abc import Generator, Iterator, MutableMapping
 from contextlib import contextmanager
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from agentbook.base.errors import OutcomeUnknown, UsageError, ValueNotJournalable
 from agentbook.base.notices import RETURNED_BUT, UNCHANGED
-from agentbook.base.state import folders
-from agentbook.base.state.values import Changes, Objects, Packed, Values, pack, unpack
+from agentbook.base.state import folders, links
+from agentbook.base.state.values import Changes, Objects, Packed, Values, pack, pack_links, unpack, unpack_links
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.scopes import Scope
 from agentbook.durable.journal import state_store, trust
 from agentbook.durable.journal.fenced_writer import Writer
-from agentbook.durable.journal.state_fold import changes_between
+from agentbook.durable.journal.state_fold import applied, changes_between
 
 
 class CallState(MutableMapping[str, Any]):
     """The run's variables and files, as a running tool has them. Assign to a name, or change its value in place.
 
-    A name that starts with ``./`` is a file, and its value is bytes. Two names never stay one object.
+    A name that starts with ``./`` is a file, and its value is bytes. Variables that share an object keep sharing it.
     """
 
     def __init__(self, values: Values, objects: Objects) -> None:
         self._stored = values
         self._objects = objects
-        self._names = set(values)
+        self._names = set(folders.without_internal(values))
         self._in_use: dict[str, Any] = {}
+        self._loaded: set[str] = set()
+        self._joined: list[tuple[object, links.Link]] = []
+
+    @cached_property
+    def _links(self) -> list[links.Link]:
+        return unpack_links(self._stored, self._objects)
+
+    @cached_property
+    def _linked(self) -> set[str]:
+        """The data variables that share an object with another variable."""
+        return {name for name in links.names_in(self._links) if self._stored[name].form == "data"}
 
     def __getitem__(self, name: str) -> Any:
         if name not in self._names:
             raise KeyError(name)
+        self._load_linked(name)
         if name not in self._in_use:
             self._in_use[name] = self._unpacked(name)
         return self._in_use[name]
@@ -45,12 +58,29 @@ class CallState(MutableMapping[str, Any]):
             raise UsageError(f"{name!r} is a {stored.kind}, which only the Python tool can use. Other tools get data.")
         return unpack(name, stored, self._objects)
 
+    def _load_linked(self, name: str) -> None:
+        """Load a variable together with all that a change of it may affect."""
+        if name not in self._linked or name in self._loaded:
+            return
+        neighbors = {frozenset(links.names_in([link]) & self._linked) for link in self._links}
+        group: set[str] = set()
+        reached = {name}
+        while reached != group:
+            group = reached
+            reached = group.union(*(names for names in neighbors if names & group))
+        loaded = {other: self._unpacked(other) for other in group}
+        self._joined += links.join(loaded, self._links)
+        self._in_use |= loaded
+        self._loaded |= group
+
     def __setitem__(self, name: str, value: Any) -> None:
         folders.check_name(name)
+        self._load_linked(name)
         self._names.add(name)
         self._in_use[name] = value
 
     def __delitem__(self, name: str) -> None:
+        self._load_linked(name)
         self._names.remove(name)
         self._in_use.pop(name, None)
 
@@ -87,9 +117,27 @@ class CallState(MutableMapping[str, Any]):
             del self[name]
         self.update(after)
 
-    def in_use(self) -> dict[str, Any]:
-        """Return the values that the tool has read or assigned, and so may have changed."""
-        return dict(self._in_use)
+    def after(self) -> tuple[Values, dict[str, Packed]]:
+        """Return the state that the tool leaves, and serialize the values that it has read or assigned."""
+        in_use = dict(sorted(self._in_use.items()))
+        packed = {name: pack(name, value, known=self._objects) for name, value in in_use.items()}
+        values = {name: stored for name, stored in self._stored.items() if name in self or name in folders.INTERNAL}
+        if not packed and len(values) == len(self._stored):
+            return values, packed
+        values |= {name: value.stored for name, value in packed.items()}
+        values.pop(folders.LINKS, None)
+        packed |= pack_links(self._links_after(in_use, values), values)
+        return values | {name: value.stored for name, value in packed.items()}, packed
+
+    def _links_after(self, in_use: dict[str, Any], values: Values) -> list[links.Link]:
+        def in_others(link: links.Link) -> links.Link:
+            return tuple(place for place in link if place[0] in values and place[0] not in in_use)
+
+        untouched = [in_others(link) for link in self._links if self._loaded.isdisjoint(links.names_in([link]))]
+        if len(in_use) < 2 and not self._joined:
+            return untouched
+        # Pickles are not loaded here. They keep their places, so the Python tool puts the changed objects there.
+        return untouched + links.find(in_use, elsewhere=[(value, in_others(link)) for value, link in self._joined])
 
 
 class StateScope(Scope):
@@ -99,7 +147,7 @@ class StateScope(Scope):
         values: the state from which the call starts.
         objects: the objects of those values.
         state: what the tool receives.
-        packed: new values that are already serialized, as in the process of the Python tool.
+        packed: the values that the Python tool has serialized, or None for a name that it has deleted.
     """
 
     __slots__ = ("_output", "objects", "packed", "state", "values", "writer")
@@ -109,7 +157,7 @@ class StateScope(Scope):
         self.values = values
         self.objects = objects
         self.state = CallState(values, objects)
-        self.packed: dict[str, Packed] = {}
+        self.packed: dict[str, Packed | None] = {}
         self._output = CallOutput.current()
 
     @classmethod
@@ -151,7 +199,7 @@ class StateScope(Scope):
         """
         assert self._output is not None, "a call is running"
         try:
-            changes, objects = await asyncio.to_thread(self._changes, self.state.in_use())
+            changes, objects = await asyncio.to_thread(self._changes)
             await state_store.store(self.writer.connection, self.writer.place.run, objects)
         except ValueNotJournalable as error:
             if may_not_repeat:
@@ -160,10 +208,10 @@ class StateScope(Scope):
         await trust.mark_values(self.writer.connection, changes)
         self._output.changed = changes
 
-    def _changes(self, in_use: dict[str, Any]) -> tuple[Changes, Objects]:
-        packed = {name: pack(name, value, known=self.objects) for name, value in in_use.items()} | self.packed
-        after = {name: stored for name, stored in self.values.items() if name in self.state}
-        after |= {name: value.stored for name, value in packed.items()}
+    def _changes(self) -> tuple[Changes, Objects]:
+        after, packed = self.state.after()
+        after = applied(after, {name: value and value.stored for name, value in self.packed.items()})
+        packed |= {name: value for name, value in self.packed.items() if value}
         folders.check_names(after)
         changes = changes_between(self.values, after)
         objects: dict[str, bytes] = {}

@@ -1,6 +1,6 @@
 """`StateFold`: a run's variables and files, as its records leave them (internals/state.md). This module is pure.
 
-The first claim lists the initial values. **Only the record of a call that has returned changes them.** A new attempt
+The first claim lists the initial values. **Only the record of a call's outcome changes them.** A new attempt
 starts again from the state before its turn, except for the changes of steps, which no attempt repeats.
 """
 

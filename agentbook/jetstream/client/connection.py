@@ -141,6 +141,7 @@ class Connection:
     """
 
     def __init__(self, api: Api, target: Target, settings: Settings) -> None:
+        self.loop = asyncio.get_running_loop()
         self._transport = api.transport
         self.api = api
         self.outages = api.outages

@@ -10,15 +10,14 @@ import pytest
 from support.deadlines import DEADLINE
 
 from agentbook.base import system
-from agentbook.crashlab.fork_server import Forked
+from agentbook.base.fork_server import Forked
 
 WAITERS = 8
 
 
 def exit_codes(pool):
     reading, writing = os.pipe()
-    os.write(writing, struct.pack("i", os.getpid()))
-    child = Forked(io.BytesIO(), reading)
+    child = Forked(io.BytesIO(), reading, os.getpid())
     started = threading.Barrier(WAITERS + 1, timeout=DEADLINE)
 
     def wait():

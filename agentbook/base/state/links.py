@@ -1,0 +1,165 @@
+"""Finds the places that hold one and the same mutable object, and joins their copies again after loading.
+
+Stored data stays a tree of copies, which every reader understands. The search looks into the standard containers,
+dataclasses, Pydantic models and the instances of a script's own classes. Any other object, such as a table, is a leaf.
+"""
+
+# pyright: basic
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Iterable, Mapping
+from dataclasses import is_dataclass
+from enum import Enum
+from types import SimpleNamespace
+from typing import Any
+
+from pydantic import BaseModel, TypeAdapter
+
+from agentbook.base import codec
+
+Place = tuple[int | str, ...]
+"""A variable's name, and then a step for each level: the name of an attribute, or the position of an item."""
+
+Link = tuple[Place, ...]
+"""The places of one object. The first is the one through which the places of its parts lead."""
+
+LINKS: TypeAdapter[list[Link]] = TypeAdapter(list[Link], config={"defer_build": codec.DEFER_BUILD})
+
+_ATOMS = frozenset({str, int, float, bool, bytes, type(None)})
+_DICTS = frozenset({dict, OrderedDict, defaultdict, Counter})
+_LISTS = frozenset({list, deque})
+
+
+def _is_tuple(value: object) -> bool:
+    kind = type(value)
+    return kind is tuple or (issubclass(kind, tuple) and hasattr(kind, "_make"))
+
+
+def _attributes(value: object) -> dict[str, object]:
+    """Return the attributes that are searched. Those of a class or an enum's member belong to the whole process."""
+    kind = type(value)
+    is_record = kind.__module__ == "__main__" or is_dataclass(kind) or issubclass(kind, SimpleNamespace | BaseModel)
+    if is_record and not issubclass(kind, type | Enum):
+        with contextlib.suppress(AttributeError):  # it has slots
+            return object.__getattribute__(value, "__dict__")
+    return {}
+
+
+def _parts(value: Any) -> Iterable[tuple[int | str, object]]:
+    """Return each part with its step. They are copied at once, because another thread may be changing the value."""
+    if type(value) in _DICTS:
+        return enumerate(list(value.values()))
+    if type(value) in _LISTS or _is_tuple(value):
+        return enumerate(list(value))
+    return list(_attributes(value).items())
+
+
+def _is_mutable(value: object) -> bool:
+    """By Python's convention, an object that is hashed by its content never changes."""
+    return type(value).__hash__ in (None, object.__hash__)
+
+
+def _place(trail: Any) -> Place:
+    steps = []
+    while trail:
+        trail, step = trail
+        steps.append(step)
+    return tuple(reversed(steps))
+
+
+def find(*groups: Mapping[str, object], elsewhere: Iterable[tuple[object, Link]] = ()) -> list[Link]:
+    """Return the links in and among some variables. An object's first place is its shortest in the earliest group.
+
+    Args:
+        elsewhere: objects with their places in variables that are not searched.
+    """
+    trails: dict[int, Any] = {}
+    later: defaultdict[int, list[Place]] = defaultdict(list)
+    for variables in groups:
+        queue: deque[tuple[Iterable[tuple[int | str, Any]], Any]] = deque([(variables.items(), None)])
+        while queue:
+            parts, trail = queue.popleft()
+            for step, part in parts:
+                kind = type(part)
+                if kind in _ATOMS:
+                    continue
+                if id(part) in trails:
+                    later[id(part)].append(_place((trail, step)))
+                    continue
+                if kind is dict or _is_mutable(part):
+                    trails[id(part)] = trail, step
+                is_flat = kind in (dict, list, tuple) and _ATOMS.issuperset(
+                    map(type, part.values() if kind is dict else part)
+                )
+                if not is_flat:
+                    queue.append((_parts(part), (trail, step)))
+    for value, places in elsewhere:
+        later[id(value)] += places
+    found = ((_place(trails[key]), *places) if key in trails else tuple(places) for key, places in later.items())
+    return [link for link in found if len(link) > 1]
+
+
+def join(variables: dict[str, object], links: Iterable[Link]) -> list[tuple[object, Link]]:
+    """Put each link's first object in its other places, as far as they exist and hold an object of the same class.
+
+    Returns:
+        Each link that has a place in these variables, with its object.
+    """
+    tree = _Tree(variables)
+    joined: list[tuple[object, Link]] = []
+    for link in links:
+        present = []
+        for place in link:
+            with contextlib.suppress(LookupError, TypeError):  # such as a cached property, which was not stored
+                present.append((place, tree.get(place)))
+        if not present:
+            continue
+        (_, first), *copies = present
+        for place, copy in copies:
+            if copy is not first and type(copy) is type(first):
+                tree.put(place, first)
+        joined.append((first, link))
+    return joined
+
+
+class _Tree:
+    """Reads and replaces the objects at places."""
+
+    def __init__(self, variables: dict[str, object]) -> None:
+        self._variables = variables
+        self._keys: dict[int, tuple[object, list[object]]] = {}  # keeps each dict, so that its id is not reused
+
+    def get(self, place: Place) -> Any:
+        holder, key = self._slot(place)
+        return holder[key]
+
+    def put(self, place: Place, value: object) -> None:
+        holder, key = self._slot(place)
+        if _is_tuple(holder):
+            items = list(holder)
+            items[key] = value
+            self.put(place[:-1], getattr(holder, "_make", tuple)(items))
+        else:
+            holder[key] = value
+
+    def _slot(self, place: Place) -> tuple[Any, Any]:
+        holder: Any = self._variables
+        key: Any = place[0]
+        for step in place[1:]:
+            value = holder[key]
+            if type(value) in _DICTS:
+                if id(value) not in self._keys:
+                    self._keys[id(value)] = value, list(value)
+                holder, key = value, self._keys[id(value)][1][step]  # pyright: ignore[reportCallIssue, reportArgumentType]
+            elif type(value) in _LISTS or _is_tuple(value):
+                holder, key = value, step
+            else:
+                holder, key = _attributes(value), step
+        return holder, key
+
+
+def names_in(links: Iterable[Link]) -> set[str]:
+    return {str(place[0]) for link in links for place in link}
