@@ -1,4 +1,4 @@
-"""Whatever happens at a call, the state at each position is what plain Python leaves after the calls that returned.
+"""Whatever happens at a call, the state at each position is what plain Python leaves after the calls that count.
 
 `support/state_histories.py` has the plans and the oracle. A failure prints the plan. ``SEED=…`` repeats it.
 """
@@ -111,7 +111,7 @@ class Trial:
                 turn = self.seed // len(CASTS) + self.steps.index(step) + (kind == "stall")
                 if kind == "stall" or step.tool == "pay":
                     points = [points[turn % len(points)]]
-                elif step.tool == "python":  # each worker then starts an interpreter, which takes a second
+                elif step.tool == "python":  # each worker then starts a kernel, which takes a second
                     points = points[turn % 2 :: 2]
                 faults.extend((step, point) for point in points if point == "after_intent")
                 add(step.replies)

@@ -50,6 +50,8 @@ DEFINITIONS = (
     "if 'box' not in globals():\n    class Box:\n        def total(self):\n            return sum(self.items) + count\n"
     "    box = Box()\n    box.items = []\nbox.items.append(N)",
 )
+BEFORE_ERROR = ("log.append('late')", "df['amount'] *= 3")
+"""Changes in place, which the generated ones may not include. Only an error in the Python tool keeps them."""
 
 
 def initial_variables(count=1):
@@ -166,7 +168,7 @@ class Expected:
 
 
 class Oracle:
-    """Interprets a plan. A state is what plain Python leaves after the code of the calls that have returned."""
+    """Interprets a plan. A state is what plain Python leaves after the code of the calls that are not undone."""
 
     def __init__(self, plan, *, interrupted=(), count=1):
         self.positions = {}
@@ -188,15 +190,15 @@ class Oracle:
             return Expected(before.state, "unknown")
         if step.dies:
             return Expected(before.state, "failed")
-        if step.raises:
+        if step.raises and step.tool != "python":
             return Expected(before.state, "failed", saw)
         if step.tool == "helper":
             saw = ""
             self._follow(step.replies, f"{step.position}/")
-        self._kept += step.changes
+        self._kept += step.changes + (BEFORE_ERROR if step.raises else ())
         after = _after(self._kept)
         changed = frozenset(name for name, _ in before.values.items() ^ after.values.items())
-        return Expected(after.state, "completed", saw, changed)
+        return Expected(after.state, "failed" if step.raises else "completed", saw, changed)
 
 
 @dataclass(frozen=True)
@@ -239,8 +241,7 @@ def _arguments(step, traps):
     if step.dies:
         lines.append("__import__('os').kill(__import__('os').getpid(), 9)")
     if step.raises:
-        # A warm process must forget changes in place too, which the generated ones may not include.
-        lines += ["log.append('lost')", "df['amount'] *= 3", "raise LookupError('planned')"]
+        lines += [*BEFORE_ERROR, "raise LookupError('planned')"]
     if step.tool != "python":
         return {"code": "\n".join(lines)}
     code = "\n".join([f"print({probes}.observe(globals(), '.', runs_code=True))", *lines])
@@ -279,7 +280,7 @@ def _pydantic_reply(messages, _):
 
 def _agent(name, *more):
     own = [tool(name=each, **options)(execute) for each, options in OWN_TOOLS.items()]
-    return Agent(name, model=_reply, tools=[*own, agentbook.python_tool(approve=False), *more])
+    return Agent(name, model=_reply, tools=[*own, agentbook.python_tool(approve=False, env=["TRAP"]), *more])
 
 
 def _pydantic_agent(name):
@@ -294,7 +295,7 @@ def _pydantic_agent(name):
 
     own = [pydantic_ai.Tool(change, name=each, metadata={"agentbook": options}) for each, options in OWN_TOOLS.items()]
     return pydantic_ai.Agent(
-        FunctionModel(_pydantic_reply), name=name, tools=[*own, agentbook.python_tool(approve=False)]
+        FunctionModel(_pydantic_reply), name=name, tools=[*own, agentbook.python_tool(approve=False, env=["TRAP"])]
     )
 
 

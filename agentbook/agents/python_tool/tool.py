@@ -165,9 +165,8 @@ class PythonTool(Tool[..., object]):
         return pickling.Pickler
 
     def description_for(self, initial: Mapping[str, StoredValue]) -> str:
-        return _described(
-            {name: (stored.kind, stored.columns) for name, stored in folders.without_internal(initial).items()}
-        )
+        values = folders.without_internal(initial)
+        return _described({name: (stored.kind, stored.columns) for name, stored in values.items()})
 
     def warm_up(self, writer: Writer) -> None:
         if Checking.innermost() is not None:
@@ -185,7 +184,7 @@ class PythonTool(Tool[..., object]):
     def made_of(self) -> dict[str, object]:
         """Leaves out the variables, which belong to a run. A worker may define the same agent with other values."""
         code = [self.policy.approve, self.policy.reconcile, self.policy.compensate, self.policy.once]
-        return {"name": [self.name, self.policy.replay], "description": _DESCRIPTION, "code": code}
+        return {"name": [self.name, self.policy.replay, *sorted(self._env)], "description": _DESCRIPTION, "code": code}
 
 
 def _function(seconds: float | None, env: Sequence[str]) -> Callable[[str], Awaitable[str]]:

@@ -295,11 +295,9 @@ class _StoredLinks(BaseModel):
 def links_among(variables: Mapping[str, object], values: Mapping[str, StoredValue]) -> dict[str, Packed]:
     """Find the links among some variables, which are stored as `values`. See `pack_links`."""
     # Data comes first: other tools can change it, and then its objects must replace the copies in pickles.
-    groups = [
-        {name: variables[name] for name in sorted(variables) if values[name].form == form}
-        for form in ("data", "pickle")
-    ]
-    return pack_links(links.find(*groups), values)
+    data = {name: variables[name] for name in sorted(variables) if values[name].form == "data"}
+    others = {name: variables[name] for name in sorted(variables) if name not in data}
+    return pack_links(links.find(data, others), values)
 
 
 def pack_links(found: Iterable[links.Link], values: Mapping[str, StoredValue]) -> dict[str, Packed]:

@@ -56,7 +56,8 @@ def outcomes(run):
 
 
 def assert_equal_or_told(cells, found, expected, restart):
-    assert [index for index, (_, is_told) in enumerate(found) if is_told] == [restart]
+    told = [index for index, (_, is_told) in enumerate(found) if is_told]
+    assert told[:1] == [restart]
     for index, (cell, (result, _), wanted) in enumerate(zip(cells, found, expected, strict=True)):
         if index < restart or not is_volatile(cell):
             assert result == wanted, f"cell {index}: {cell}"
@@ -101,7 +102,9 @@ def test_cells_behave_as_in_ipython_or_the_restart_is_announced(new_book, monkey
             else:
                 book.start(agent(), "take the only place").wait(DEADLINE)
             model.resumed.set()
-        assert_equal_or_told(model.cells, outcomes(run), wanted, restart=at)
+        # A try executes a call again that has failed, because its cause may have been removed.
+        failed = [index for index, (_, error) in enumerate(wanted) if error and event == "try"]
+        assert_equal_or_told(model.cells, outcomes(run), wanted, restart=min([at, *failed]))
         model.pause_at = None
         model.paused.clear()
         model.resumed.clear()
@@ -109,7 +112,7 @@ def test_cells_behave_as_in_ipython_or_the_restart_is_announced(new_book, monkey
 
 LEAVES = (
     "import duckdb; duckdb.execute(f'create table if not exists t as select {n} as n')",
-    "import sqlite3; db = sqlite3.connect('file::memory:?cache=shared', uri=True); db.execute(f'create table t{n} (n)')",
+    "shared.execute(f'create table t{n} (n)')",
     "import builtins, math; builtins.left = math.left = n",
     "import os; os.environ['LEFT'] = str(n); open('left', 'w').close(); os.mkdir('folder')",
     "import pandas as pd; pd.set_option('display.max_rows', n + 100); pd.DataFrame.left = n",

@@ -1,21 +1,33 @@
-"""The Python tool's process is only a cache, and nothing of it outlives its use."""
+"""A run's kernel: what it keeps, what it restores, what it shows, and when it ends."""
 
+import asyncio
+import contextlib
 import json
 import os
 import pickle
+import signal
 from pathlib import Path
 
+import psutil
 import pytest
 from support.deadlines import DEADLINE
 from support.processes import alive, environment, python, wait_until
 
-from agentbook import Agent, ConfigError, ScriptedModel, ToolCall, python_tool
-from agentbook.agents.python_tool import processes
+import agentbook
+from agentbook import Agent, ConfigError, RecordedModel, ScriptedModel, ToolCall, python_tool, sub_agent, tool
+from agentbook.agents.python_tool import kernels, processes
+from agentbook.base import system
+from agentbook.base.notices import RESTARTED, restart_notice
+
+CRASH = "__import__('os')._exit(3)"
+PID = "__import__('os').getpid()"
 
 
-def coder(*codes, **options):
-    script = [*(ToolCall("python", {"code": code}) for code in codes), "done"]
-    return Agent("coder", model=ScriptedModel(script), tools=[python_tool(approve=False, **options)], max_iterations=20)
+def coder(*steps, tools=(), **options):
+    """Return an agent that makes some calls. A text is code for the Python tool."""
+    script = [*(ToolCall("python", {"code": step}) if isinstance(step, str) else step for step in steps), "done"]
+    tools = [python_tool(**{"approve": False, **options}), *tools]
+    return Agent("coder", model=ScriptedModel(script), tools=tools, max_iterations=20)
 
 
 def results(run):
@@ -38,57 +50,170 @@ class Box:
     made = 0
 box = Box()
 """
-FAILS = "Box.made = Box.extra = 1; prices.append(0); pair[0](); open('lost', 'w').close(); print('so far'); power('x')"
-SETTINGS = "import decimal, os; decimal.getcontext().prec = 2; os.environ['LEFT'] = '1'; os.chdir(os.sep)"
+FAILS = "Box.made = 1; prices.append(0); pair[0](); open('kept', 'w').close(); print('so far'); power('x')"
 
 
-@pytest.mark.rule("warm-process-is-like-a-new-one")
-@pytest.mark.parametrize("ending", ["", "\nimport math; math.pi = 3"], ids=["warm", "replaced"])
-def test_a_call_sees_only_what_earlier_calls_have_returned_with(new_book, ending):
+@pytest.mark.parametrize("between", ["pass", CRASH], ids=["same-kernel", "restored"])
+def test_definitions_and_the_changes_before_an_error_are_kept(new_book, between):
     agent = coder(
         DEFINITIONS,
         "base = 2; pair[0]()",
         FAILS,
-        SETTINGS + ending,
-        "power(3), pair[1](), isinstance(box, Box), box.made, hasattr(Box, 'extra'), prices, xml.dom.minidom.Text",
-        "print(os.listdir(), os.environ.get('LEFT'), decimal.getcontext().prec, __import__('math').pi > 3)",
+        between,
+        "power(3), pair[1](), isinstance(box, Box), box.made, prices, xml.dom.minidom.Text, open('kept').read()",
         prices=[3],
     )
-    _, changed, failed, _, values, settings = results(new_book().start(agent, "go"))
+    _, changed, failed, _, values = results(new_book().start(agent, "go"))
     assert changed == "[Created: base. Changed: pair.]"
     assert failed.startswith("so far\nTraceback")
     assert "in power" in failed
-    assert values == "(8, 1, True, 0, False, [3], <class 'xml.dom.minidom.Text'>)"
-    assert settings == "[] None 28 True"
+    assert failed.endswith("[Created: ./kept. Changed: Box, box, pair, prices.]")
+    notice = [restart_notice("")] if between == CRASH else []
+    assert values.splitlines() == ["(8, 2, True, 1, [3, 0], <class 'xml.dom.minidom.Text'>, '')", *notice]
 
 
-def test_the_model_is_told_what_is_not_kept_and_no_name_is_lost_silently(new_book):
+def test_what_cannot_be_stored_stays_in_the_kernel_and_is_named_after_a_restart(new_book):
     agent = coder(
-        "with open('tools.py', 'w') as file: file.write('x = 1')\nimport tools\nrows = n = (i for i in [1])",
-        "import os; os.remove('tools.py')",
-        "n",
-        "del tools",
-        "big = bytes(300 * 2**20); n = 2",
+        "open('tools.py', 'w').write('x = 1')\nimport os, tools\nrows = n = iter(i for i in [1, 2])",
+        "big = bytes(300 * 2**20); open('big.db', 'w').truncate(300 * 2**20); os.remove('tools.py')",
+        "next(n), len(big) == os.path.getsize('big.db')",
+        "exit()",
+        CRASH,
+        "'n' in globals(), os.listdir()",
+        "pass",
         n=1,
     )
     run = new_book().start(agent, "go")
-    first, _, unloadable, deleted, large = results(run)
+    first, large, used, exited, _, restored, later = results(run)
     assert first.splitlines() == [
-        "[Created: ./tools.py, tools.]",
-        "[n keeps its earlier value. The new one is lost: cannot pickle 'generator' object]",
-        "[rows is not kept for later calls: cannot pickle 'generator' object]",
+        "[Created: ./tools.py, os, tools.]",
+        "[n can be used, but is not saved, so a restart loses it: cannot pickle 'generator' object]",
     ]
-    assert unloadable == "1\n[tools is stored, but cannot be loaded here: No module named 'tools']"
-    assert deleted.startswith("[Deleted: tools.]")
-    assert "the limit is 256 MB" in large
-    assert (list(run.state), run.state["n"]) == (["n", "os"], 1)
+    assert large.count("the limit is 256 MB") == 2
+    assert used == "(1, True)"
+    assert exited.endswith("SystemExit")
+    assert restored.splitlines() == [
+        "(False, [])",
+        "[tools is stored, but cannot be loaded here: No module named 'tools']",
+        restart_notice("big, n, rows, ./big.db"),
+    ]
+    assert later == "[No output.]"
+    assert list(run.state) == ["os", "tools"]
 
 
-def test_the_process_gets_no_secret(new_book, monkeypatch):
-    monkeypatch.setenv("SHOP_TOKEN", "hunter2-hunter2")
-    monkeypatch.setenv("AGENTBOOK_URL_NOTE", "private")
-    code = "[name for name in __import__('os').environ if name.startswith(('SHOP_', 'AGENTBOOK_'))]"
-    assert results(new_book(secrets=("SHOP_TOKEN",)).start(coder(code), "go")) == ["[]"]
+@tool(state_only=True)
+def change(code: str, *, call: ToolCall) -> str:
+    """Execute code on the state, as one of the user's own tools."""
+    exec(code, {}, call.state)
+    return "changed"
+
+
+def own(code):
+    return ToolCall("change", {"code": code})
+
+
+def test_another_tool_changes_the_variables_and_files_of_a_running_kernel(new_book):
+    orders = [{"amount": 1}]
+    agent = coder(
+        "class Box: pass\nbox = Box(); box.first = by_id[1]; ticks = iter(i for i in 'ab'); open('a', 'w').write('1');",
+        own("orders[0]['amount'] = 2; locals()['./a'] = b'2'; del spare"),
+        "by_id, box.first is orders[0], open('a').read(), 'spare' in globals(), next(ticks)",
+        own("by_id = {1: dict(by_id[1])}"),
+        own("orders.clear(); 1 / 0"),
+        "by_id[1] is orders[0], next(ticks)",
+        tools=[change],
+        orders=orders,
+        by_id={1: orders[0]},
+        spare=1,
+    )
+    found = results(new_book().start(agent, "go"))
+    assert found[2].splitlines()[0] == "({1: {'amount': 2}}, True, '2', False, 'a')"
+    assert found[5] == "(False, 'b')"
+
+
+def test_a_sub_agent_continues_with_the_kernel_and_its_failure_restarts_it(new_book):
+    def helper(name, *ending):
+        model = ScriptedModel([ToolCall("python", {"code": "next(ticks)"}), *ending])
+        return sub_agent(name, "Helps.", Agent(name, model=model, tools=[python_tool(approve=False)]))
+
+    def fail(_):
+        raise agentbook.PermanentError("no answer")
+
+    agent = coder(
+        "ticks = (i for i in 'abc')",
+        ToolCall("good", {"input": "go"}),
+        "next(ticks)",
+        ToolCall("bad", {"input": "go"}),
+        "pass",
+        tools=[helper("good", "done"), helper("bad", fail)],
+    )
+    assert results(new_book().start(agent, "go")) == ["[No output.]", "'b'", f"[No output.]\n{restart_notice('ticks')}"]
+
+
+def test_a_file_of_the_run_is_imported_only_at_the_request_of_the_code(new_book):
+    files = {"./json.py": b"1 / 0", "./optional.py": b"print('imported')", "./shapes.py": b"class Square: pass"}
+    agent = coder(
+        "import json, pkgutil, shapes\nsquare = shapes.Square()\npkgutil.resolve_name('optional')",
+        "import optional",
+        CRASH,
+        "square.__class__",
+    )
+    probed, asked, _, restored = results(new_book().start(agent, "go", state=files))
+    assert "No module named 'optional'" in probed
+    assert asked.startswith("imported\n")
+    assert "<class 'shapes.Square'>" in restored
+
+
+def test_pictures_and_tables_are_shown_and_other_rich_output_is_announced(new_book):
+    agent = coder(
+        "import plotly.graph_objects as go\ngo.Figure(go.Bar(y=[3])).show()",
+        "from IPython.display import HTML, Image, Markdown\ndisplay(Markdown('**a**'))\nHTML('<script>x</script>')",
+        "import PIL.Image\nPIL.Image.new('RGB', (2, 2)).save('a.png')\nImage('a.png')",
+        "import pandas as pd, polars as pl\nwide = {f'column_{n}': [n] for n in range(25)}\nprint(pd.DataFrame(wide))",
+        "pl.DataFrame(wide)",
+    )
+    run = new_book().start(agent, "go")
+    chart, html, _, *tables = results(run)
+    calls = [call for call in run.calls() if call.kind == "tool"]
+    assert "is not shown to the user" in chart
+    assert "is not shown. The model was told." in calls[0].end.printed
+    assert html.startswith("**a**\n<IPython.core.display.HTML object>\n(The HTML")
+    assert [len(call.end.shown) for call in calls] == [0, 0, 1, 0, 1]
+    assert [n for n in range(25) for text in tables if f"column_{n}" not in text] == []
+
+
+def test_the_user_is_told_how_to_pass_a_file_that_the_code_cannot_find(new_book, tmp_path, monkeypatch):
+    book = new_book()
+    monkeypatch.chdir(tmp_path)
+    Path("sales.csv").write_text("a")
+    reads = [
+        "open('sales.csv')",
+        "import duckdb; duckdb.read_csv('sales.csv')",
+        "import polars; polars.read_csv('sales.csv')",
+    ]
+    with pytest.warns(agentbook.AgentbookWarning, match=r"did not find 'sales.csv'.*agentbook\.files") as warned:
+        found = results(book.start(coder(*reads, "open('other.csv')"), "go"))
+    assert len(warned) == len(reads)
+    assert "agentbook.files" not in str(found)
+
+
+def test_a_recording_matches_whether_or_not_the_kernel_was_restarted(new_book):
+    book = new_book()
+    agent = coder("rows = (i for i in [1])", "1 + 1", "pass")
+    run = book.start(agent, "go")
+    results(run)
+    replayed = Agent("coder", model=RecordedModel(run), tools=agent.tools)
+    assert RESTARTED in results(run.fork(at="2.1", code=replayed))[1]
+
+
+@pytest.mark.rule("kernel-inherits-only-named-variables")
+def test_the_kernel_gets_only_basic_environment_variables_and_the_named_ones(new_book, monkeypatch):
+    for name in ("SHOP_TOKEN", "SHOP_URL", "AGENTBOOK_URL_NOTE"):
+        monkeypatch.setenv(name, "private")
+    names = "[name for name in __import__('os').environ if name.startswith(('SHOP_', 'AGENTBOOK_')) or name == 'PATH']"
+    inherited = "'SHOP_TOKEN' in __import__('psutil').Process().environ()"
+    run = new_book().start(coder(f"{names}, {inherited}", env=["SHOP_URL", "SHOP_UNSET"]), "go")
+    assert results(run) == ["(['PATH', 'SHOP_URL'], False)"]
 
 
 def busy(report: Path, then: str = "re.match('(a*)*b', 'a' * 99)") -> str:
@@ -112,10 +237,17 @@ def left_behind(report: Path) -> list[object]:
 
 @pytest.mark.parametrize(
     ("then", "timeout", "error"),
-    [("while True: pass", 2, "stopped after its timeout of 2 s"), ("os._exit(3)", None, "exit code 3")],
-    ids=["timeout", "exit"],
+    [
+        ("while True: pass", 2, "stopped after its timeout of 2 s"),
+        ("os._exit(3)", None, "exit code 3"),
+        ("data = b'x' * 600 * 2**20\nwhile True: pass", None, "used over 0.5 GB of memory"),
+    ],
+    ids=["timeout", "exit", "memory"],
 )
-def test_code_that_does_not_return_changes_nothing_and_leaves_nothing(new_book, tmp_path, then, timeout, error):
+def test_code_that_does_not_return_changes_nothing_and_leaves_nothing(
+    new_book, tmp_path, monkeypatch, then, timeout, error
+):
+    monkeypatch.setattr(processes, "MOST_BYTES", 2**29)
     report = tmp_path / "report"
     failed, after = results(new_book().start(coder(busy(report, then), "n", n=1, timeout=timeout), "go"))
     assert failed.startswith("started\n")
@@ -168,18 +300,93 @@ def test_a_killed_worker_leaves_nothing_and_its_own_dataclass_stays_data(new_boo
     wait_until(lambda: not left_behind(report))
 
 
-def test_runs_beyond_the_limit_take_turns_and_idle_processes_end(new_book, monkeypatch):
-    monkeypatch.setattr(processes, "MOST_PROCESSES", 1)
+def chat(book, code=PID, **options):
+    """Start a conversation. Return it with the result of its code, which each follow-up executes again."""
+
+    async def model(request):
+        last = request.messages[-1]
+        return ToolCall("python", {"code": code}) if last.role == "user" else last.output
+
+    agent = Agent("chat", model=model, tools=[python_tool(**{"approve": False, **options})])
+    run = book.start(agent, "go", conversation=True)
+    if options:
+        run.approve(run.pending(DEADLINE)[0].subject)
+    return run, int(run.wait(DEADLINE).splitlines()[0])
+
+
+@pytest.fixture
+def frequent_reviews(monkeypatch):
+    monkeypatch.setattr(kernels, "_REVIEW_SECONDS", 0.05)
+
+
+@pytest.mark.usefixtures("frequent_reviews")
+def test_a_kernel_ends_with_its_run_or_when_it_is_idle_but_not_during_an_approval(new_book, monkeypatch):
     book = new_book()
-    agent = coder("print('mine' in globals(), __import__('os').getpid()); mine = 1")
-    runs = [book.start(agent, str(number)) for number in range(3)]
-    printed = {results(run)[0].splitlines()[0] for run in runs}
-    assert len(printed) == 1
-    has_mine, pid = printed.pop().split()
-    assert has_mine == "False"
-    monkeypatch.setattr(processes, "IDLE_SECONDS", 0)
-    results(book.start(agent, "last"))
-    wait_until(lambda: not alive(int(pid)), 20)
+    [of_completed] = results(book.start(coder(PID), "go"))
+    wait_until(lambda: not alive(int(of_completed)))
+    cancelled, of_cancelled = chat(book)
+    idle, of_idle = chat(book)
+    asking, of_asking = chat(book, approve=True)
+    cancelled.cancel()
+    wait_until(lambda: not alive(of_cancelled))
+    assert alive(of_idle)
+
+    asking.follow_up("again")
+    [question] = asking.pending(DEADLINE)
+    monkeypatch.setattr(kernels, "IDLE_SECONDS", 0.5)
+    wait_until(lambda: not alive(of_idle))
+    idle.follow_up("again")
+    restarted, notice = idle.wait(DEADLINE).splitlines()
+    assert notice == restart_notice("")
+    wait_until(lambda: not alive(int(restarted)))  # so the approval has taken longer than the limit
+    asking.approve(question.subject)
+    assert asking.wait(DEADLINE) == str(of_asking)
+
+
+@pytest.mark.parametrize(("limit", "value"), [("MOST_KERNELS", 2), ("IDLE_BYTES", 700 * 2**20)])
+def test_the_longest_idle_kernel_ends_at_a_limit(new_book, monkeypatch, limit, value):
+    monkeypatch.setattr(kernels, limit, value)
+    book = new_book()
+    code = f"__import__('sys').ballast = b'x' * 240 * 2**20\n{PID}"
+    oldest, *others = (chat(book, code)[1] for _ in range(3))
+    wait_until(lambda: not alive(oldest))
+    assert all(map(alive, others))
+
+
+def test_a_kernel_starts_while_the_model_writes(new_book):
+    def kernel_ids():
+        found = set()
+        for child in psutil.Process().children(recursive=True):
+            with contextlib.suppress(psutil.Error):
+                if Path(child.cwd()).parent.name.startswith("agentbook-python-"):
+                    found.add(str(child.pid))
+        return found
+
+    earlier = kernel_ids()
+    ready = set()
+
+    async def model(request):
+        if request.replies:
+            return request.messages[-1].output
+        await asyncio.to_thread(wait_until, lambda: kernel_ids() - earlier)
+        ready.update(kernel_ids() - earlier)
+        return ToolCall("python", {"code": PID})
+
+    run = new_book().start(Agent("coder", model=model, tools=[python_tool(approve=False)]), "go")
+    assert {run.wait(DEADLINE)} == ready
+
+
+@pytest.mark.skipif(not system.FORKS, reason="this platform has no fork server")
+def test_a_killed_fork_server_is_replaced_and_a_closed_book_leaves_none(new_book):
+    book = new_book()
+    run, pid = chat(book)
+    os.kill(psutil.Process(pid).parent().ppid(), signal.SIGKILL)
+    wait_until(lambda: not alive(pid))
+    run.follow_up("again")
+    kernel = psutil.Process(int(run.wait(DEADLINE).splitlines()[0]))
+    pids = [kernel.pid, kernel.ppid(), kernel.parent().ppid()]
+    book.close()
+    assert list(filter(alive, pids)) == []
 
 
 def test_a_copy_of_the_tool_keeps_its_variables_which_are_not_part_of_its_code():
@@ -187,9 +394,11 @@ def test_a_copy_of_the_tool_keeps_its_variables_which_are_not_part_of_its_code()
     copy = pickle.loads(pickle.dumps(declared.with_options(approve=False)))
     assert (copy.initial_values, copy.timeout, copy.approve) == ({"name": "Ada", "prices": [3]}, 5, False)
     assert "- prices: list" in copy.description
-    assert declared.code == python_tool(timeout=5).code
+    assert declared.code == python_tool(timeout=5).code != python_tool(timeout=5, env=["URL"]).code
     with pytest.raises(ConfigError, match=r"write python_tool\(\{'name': …\}\)"):
         python_tool(name="Ada")
+    with pytest.raises(ConfigError, match="env= takes a list of the names"):
+        python_tool(env={"TOKEN": "a"})
 
 
 def test_matplotlibs_notice_about_its_font_cache_is_not_a_part_of_the_result(new_book):

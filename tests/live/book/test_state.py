@@ -1,4 +1,4 @@
-"""A run's variables and files follow its journal: only a recorded return changes them."""
+"""A run's variables and files follow its journal: only a recorded outcome changes them."""
 
 import asyncio
 import os
