@@ -26,7 +26,7 @@ from agentbook.jetstream.server import embedded
 
 SETUP = """
 %load_ext agentbook
-import asyncio, json, time
+import asyncio, json, threading, time
 import agentbook
 from agentbook.durable.calls.reconcilers import did_not_happen
 
@@ -38,9 +38,13 @@ async def nothing(index):
 async def again(*_):
     return did_not_happen
 
+watched = threading.Event()
+watched.set()
+
 @agentbook.workflow("ticking")
 async def ticking(run, given):
     records, rate = given
+    await asyncio.to_thread(watched.wait)
     begun = time.monotonic()
     for index in range(records // 2):
         await asyncio.sleep(begun + 2 * index / rate - time.monotonic())
@@ -59,10 +63,12 @@ def lags(folder: Path, records: int, rate: int) -> dict[str, float]:
     try:
         _execute(kernel, SETUP.format(url=server.target.url))
         with _heard(server.target.url) as heard:
-            begin = f"book.start(ticking, [{records}, {rate}], run_id='live')"
+            begin = f"watched.clear()\nbook.start(ticking, [{records}, {rate}], run_id='live')"
             widget = _execute(kernel, f"{begin}\n%timeline live").widget
             kernel.send(widget, {"type": "snapshot", "id": "view.1"})
+            kernel.until(_completed(kernel, widget, 1))  # or a short run may end before its view opens
             with _undisturbed():
+                _execute(kernel, "watched.set()")
                 kernel.until(_completed(kernel, widget, records), records / rate + 60)
             _execute(kernel, "book.get('live').wait()")
         journal = "json.dumps(list(enumerate((record.at for record in book.get('live').journal()), 1)))"

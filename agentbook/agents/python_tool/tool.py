@@ -14,8 +14,8 @@ from agentbook.base.errors import ConfigError, MissingExtra
 from agentbook.base.state import folders
 from agentbook.base.state.values import Pickler, StoredValue, outline
 from agentbook.durable.calls.call_policy import OPTIONS, TOOL, Approve, CallPolicy
-from agentbook.durable.calls.rereads import Checking
 from agentbook.durable.journal.fenced_writer import Writer
+from agentbook.jetstream.client.connection import Connection
 
 _DESCRIPTION = """\
 Run Python code as a cell of a Jupyter notebook, and import what it needs. All calls share one kernel and one working \
@@ -169,11 +169,11 @@ class PythonTool(Tool[..., object]):
         return _described({name: (stored.kind, stored.columns) for name, stored in values.items()})
 
     def warm_up(self, writer: Writer) -> None:
-        if Checking.innermost() is not None:
-            return  # a check executes no code of the model's
+        connection = writer.connection
+        if type(connection) is not Connection:
+            return  # a check or a dry run has a scratch book, and executes no code of the model's
         from agentbook.agents.python_tool.kernels import Kernels
 
-        connection = writer.connection
         connection.loop.call_soon_threadsafe(lambda: Kernels.of(connection).warm_up(writer.place.run, writer.redactor))
 
     @property

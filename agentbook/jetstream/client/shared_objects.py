@@ -18,7 +18,7 @@ from contextlib import nullcontext
 from agentbook.base.concurrency import for_each
 from agentbook.base.failpoints import failpoint
 from agentbook.jetstream.client.connection import Connection
-from agentbook.jetstream.client.refusals import Stored
+from agentbook.jetstream.client.refusals import Stored, StreamFull
 from agentbook.jetstream.client.streams import PAYLOADS, REPLACE
 
 AT_ONCE = 16
@@ -119,8 +119,11 @@ class SharedObjects:
         if not unowned:
             return
         announcement = f"{self._uses}.sweep.{secrets.token_hex(8)}"
-        started = (await self._connection.publish_decided(announcement, b"")).seq
-        unowned -= await self._owned(upto=started)
+        started, removed = await self._announce(announcement, unowned)
+        owned = await self._owned(upto=started)
+        for digest in owned & removed.keys():  # a writer has come between the read and the deletion
+            await self._put(digest, removed[digest])
+        unowned -= owned
         failpoint("before_sweep")
 
         async def delete(digest: str) -> None:
@@ -128,6 +131,23 @@ class SharedObjects:
 
         await for_each(unowned, AT_ONCE, delete)
         await self._connection.purge(PAYLOADS, announcement)
+
+    async def _announce(self, announcement: str, digests: set[str]) -> tuple[int, dict[str, bytes]]:
+        """Return the announcement's sequence, and the unowned objects that had to make room for it in a full store."""
+        removed: dict[str, bytes] = {}
+        left = set(digests)
+        while True:
+            try:
+                return (await self._connection.publish_decided(announcement, b"")).seq, removed
+            except StreamFull:
+                left -= await self._owned()
+                if not left:
+                    raise
+            digest = left.pop()
+            data = await self.get(digest)
+            if data is not None:
+                removed[digest] = data
+            await self._connection.purge(PAYLOADS, f"{self._objects}.{digest}.>")
 
     async def has_unowned(self) -> bool:
         """Return whether a sweep seems to have anything to delete. This writes nothing."""

@@ -137,7 +137,7 @@ def test_a_sub_agent_continues_with_the_kernel_and_its_failure_restarts_it(new_b
         return sub_agent(name, "Helps.", Agent(name, model=model, tools=[python_tool(approve=False)]))
 
     def fail(_):
-        raise agentbook.PermanentError("no answer")
+        raise agentbook.Failure("no answer")
 
     agent = coder(
         "ticks = (i for i in 'abc')",
@@ -147,7 +147,9 @@ def test_a_sub_agent_continues_with_the_kernel_and_its_failure_restarts_it(new_b
         "pass",
         tools=[helper("good", "done"), helper("bad", fail)],
     )
-    assert results(new_book().start(agent, "go")) == ["[No output.]", "'b'", f"[No output.]\n{restart_notice('ticks')}"]
+    _, _, of_good, of_parent, _, of_bad, last = results(new_book().start(agent, "go"))
+    assert (of_good, of_parent, of_bad) == ("'a'", "'b'", "'c'")
+    assert last == f"[No output.]\n{restart_notice('ticks')}"
 
 
 def test_a_file_of_the_run_is_imported_only_at_the_request_of_the_code(new_book):

@@ -155,6 +155,28 @@ def test_a_full_store_refuses_a_start_and_holds_a_call_until_a_purge(book):
     assert second.state["notes"] == ["b"]
 
 
+@pytest.mark.anyio
+async def test_a_sweep_makes_room_for_its_announcement_in_a_full_store(connection):
+    shared = SharedObjects(connection)
+    contents = {digest_of(data): data for data in (b"a" * 500, b"b" * 500, b"kept")}
+    *purged, kept = contents
+
+    async def read(digest):
+        return contents[digest]
+
+    await shared.keep("purged", purged, read)
+    await shared.keep("running", [kept], read)
+    await shared.release("purged")
+    # Another run has taken the room that the release has freed.
+    info = await connection.info(PAYLOADS)
+    config = info["config"] | {"max_bytes": info["state"]["bytes"] + 9}
+    await connection.api.call(f"STREAM.UPDATE.{config['name']}", config)
+
+    await shared.sweep()
+
+    assert await shared.digests() == {kept}
+
+
 @pytest.mark.parametrize("is_started", [False, True])
 def test_a_run_whose_values_are_missing_halts(new_book, settings, is_started):
     planned_agents.reset()
