@@ -188,6 +188,22 @@ def restart_notice(gone: str) -> str:
     )
 
 
+def with_remarks(printed: str, remarks: list[str]) -> str:
+    """Append sentences for the user to what the Python tool has printed. A card shows them below the call's row."""
+    if remarks and printed and not printed.endswith("\n"):
+        printed += "\n"
+    return printed + "".join(f"{PREFIX}{one_message(remark)}\n" for remark in remarks)
+
+
+def split_remarks(text: str) -> tuple[str, list[str]]:
+    """Reverse `with_remarks`."""
+    lines = text.splitlines(keepends=True)
+    remarks: list[str] = []
+    while lines and lines[-1].startswith(PREFIX):
+        remarks.insert(0, lines.pop().removeprefix(PREFIX).strip())
+    return "".join(lines), remarks
+
+
 RETURNED_BUT = "it returned, but "
 
 

@@ -7,7 +7,7 @@ import re
 from pydantic import JsonValue
 
 from agentbook.base.codec.arrow_and_images import RichPart, StoredTable, outline
-from agentbook.base.notices import UNCHANGED
+from agentbook.base.notices import RESTARTED, UNCHANGED, split_remarks
 from agentbook.history.calls import Call
 from agentbook.views import values
 from agentbook.views.highlighting import language_of
@@ -17,7 +17,8 @@ from agentbook.views.words import plural
 _MOST_LISTINGS = 4
 _CHARACTERS = 10_000
 _IN_ROW = 60
-_CHANGES = re.compile(r"\n\[(Created|Changed|Deleted): .*\.\]$", re.MULTILINE)
+_REMARK_CHARACTERS = 1_000
+_FOR_THE_MODEL = re.compile(rf"\n(\[(Created|Changed|Deleted): |{re.escape(RESTARTED)}).*\.\]$", re.MULTILINE)
 _IMPORT = re.compile(r"import |from \S+ import ")
 _LIMITS = values.DisplayLimits(rows=20, text=_CHARACTERS, image=0)
 
@@ -97,7 +98,7 @@ def output_of(call: Call) -> str:
     end = call.end
     if end is None:
         return ""
-    printed = end.printed.strip("\n")
+    printed = _printed(call).strip("\n")
     result = end.value if isinstance(end.value, str) else ""
     was_executed = (call.source is None or call.is_copied) and not end.resolution
     if call.runs_code and was_executed:
@@ -108,16 +109,29 @@ def output_of(call: Call) -> str:
 
 
 def error_of(call: Call) -> str | None:
-    """Return the error of a failed call, without what the call's output and the line of its changes say."""
+    """Return the error of a failed call, without what its output, its remark and the line of its changes say."""
     end = call.end
     if end is None or end.error is None or end.kind == "interrupted":
         return None
-    message = end.error.message.removeprefix(end.printed).replace(UNCHANGED, "").strip()
+    message = end.error.message.removeprefix(_printed(call)).replace(UNCHANGED, "").strip()
     if call.runs_code:
-        message = _CHANGES.sub("", message)
+        message = _FOR_THE_MODEL.sub("", message)
     if f"{end.error.type}:" not in message:  # a traceback ends with it
         message = f"{end.error.type}: {message}"
     return _lines(message)
+
+
+def remark_of(call: Call) -> str | None:
+    """Return what the Python tool tells the user about a call, such as a restart of its kernel."""
+    if call.end is None or not call.runs_code:
+        return None
+    _, remarks = split_remarks(call.end.printed)
+    return sentence(" ".join(remarks), _REMARK_CHARACTERS) or None
+
+
+def _printed(call: Call) -> str:
+    printed = call.end.printed if call.end else ""
+    return split_remarks(printed)[0] if call.runs_code else printed
 
 
 def _lines(text: str) -> str:

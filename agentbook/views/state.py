@@ -47,8 +47,8 @@ def phrases_of(call: Call) -> tuple[Phrase, ...]:
     """Say what a call has changed. Empty if there is nothing to say."""
     last = call.events[-1]
     if not last.state_changes:
-        has_failed = call.status in ("failed", "unknown")
-        return (Phrase("no variable or file was changed"),) if has_failed and call.uses_state else ()
+        is_undone = call.status in ("failed", "unknown") and not last.changed  # a kernel keeps what precedes an error
+        return (Phrase("no variable or file was changed"),) if is_undone and call.uses_state else ()
     values: list[StateChange] = []
     definitions: list[StateChange] = []
     for change in last.state_changes:

@@ -43,7 +43,7 @@ def run_program(request):
     return ToolCall("python", {{"code": f"import subprocess, sys; subprocess.call([sys.executable, *{{command}}])"}})
 
 script = ScriptedModel([run_program, lambda request: f"Exit code {{request.messages[-1].output.split()[0]}}"])
-coder = Agent("coder", model=script, tools=[python_tool(approve=False, timeout=None)])
+coder = Agent("coder", model=script, tools=[python_tool(approve=False, timeout=None, env=["GATES"])])
 """
 
 

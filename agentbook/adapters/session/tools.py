@@ -180,7 +180,7 @@ class SessionTools:
             else:
                 raise
         # As in a notebook, what a model's code has done before its error stays.
-        if state is not None and (result.error is None or call.runs_code) and not result.is_deferred:
+        if state is not None and (result.error is None or state.packed) and not result.is_deferred:
             store = partial(state.store_changes, may_not_repeat=call.policy.replay == "unsafe")
             try:
                 await on_loop(run_loop, store)()

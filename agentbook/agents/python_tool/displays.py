@@ -20,8 +20,8 @@ BACKEND = f"module://{__package__}.matplotlib_backend"
 
 _FIGURE = "(The user sees a figure.)"
 _IMAGE = "(The user sees an image.)"
-_NOT_SHOWN = "(The HTML or interactive form of this output is not shown to the user. Pictures and tables are shown.)"
-_NOT_SHOWN_CAPTION = "(This output has an HTML or interactive form, which is not shown. The model was told.)"
+_NOT_SHOWN = "(This HTML or interactive output is not shown to the user. Use matplotlib or a table, or save a file.)"
+_ONLY_TEXT = "(Its HTML form is not shown to the user.)"
 _TEXTS = ("text/markdown", "text/plain", "text/latex")
 _ROWS = 100
 _MOST_SHOWN = 21
@@ -40,6 +40,9 @@ shown: list[JsonValue] = []
 
 captions: list[tuple[str, str]] = []
 """Its `Reply.captions`."""
+
+hidden: list[str] = []
+"""The texts of its outputs of which the user sees no more than one line."""
 
 
 def present(value: Any) -> str | None:
@@ -79,7 +82,13 @@ def present_bundle(bundle: dict[str, Any]) -> str:
     text = next((str(bundle[kind]) for kind in _TEXTS if kind in bundle), "")
     if all(kind in _TEXTS for kind in bundle):
         return text
-    captions.append((_NOT_SHOWN, _NOT_SHOWN_CAPTION))
+    if "\n" in text.strip():  # such as the table of a query
+        captions.append((_ONLY_TEXT, ""))
+        return f"{text.rstrip()}\n{_ONLY_TEXT}"
+    hidden.append(text)
+    if len(hidden) > 1 and not text:  # a chart may come in several bundles
+        return ""
+    captions.append((_NOT_SHOWN, ""))
     return f"{text}\n{_NOT_SHOWN}".lstrip()
 
 

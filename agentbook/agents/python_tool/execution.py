@@ -16,7 +16,7 @@ from agentbook.agents.python_tool.messages import Manifest, Reply, Request
 from agentbook.agents.python_tool.processes import Process, in_thread
 from agentbook.base import codec
 from agentbook.base.errors import ToolError, UsageError
-from agentbook.base.notices import UNCHANGED, restart_notice
+from agentbook.base.notices import UNCHANGED, restart_notice, with_remarks
 from agentbook.base.state import folders
 from agentbook.base.state.links import names_in
 from agentbook.base.state.values import Objects, Packed, StoredValue, pack, parts_of, unpack, unpack_links
@@ -37,6 +37,9 @@ _ERROR_CHARACTERS = 4_000
 _NOTE_CHARACTERS = 300
 _MOST_NAMED = 20
 
+_HIDDEN_OUTPUT = "An HTML or interactive output, such as a Plotly chart, is not shown. The model was told."
+_RESTARTED = "Python was restarted before this call. In-memory databases, library settings and random seeds are lost."
+
 _PATHS = re.compile(r"""'([^'\n]+)'|"([^"\n]+)"|(\S+)$""")
 
 
@@ -50,14 +53,14 @@ class _Outcome:
 
     Attributes:
         changes: the changed values, or None for a deleted name. Empty if the call is rolled back.
-        is_restored: True if the kernel has replaced an earlier one of the run.
+        gone: the names that a restart has lost, if the model must be told of one.
         has_started: False if the kernel has ended before the code could start.
     """
 
     reply: Reply = field(default_factory=Reply)
     changes: dict[str, Packed | None] = field(default_factory=dict[str, Packed | None])
     printed: str = ""
-    is_restored: bool = False
+    gone: list[str] | None = None
     has_started: bool = False
 
 
@@ -77,15 +80,20 @@ async def execute(code: str, seconds: float | None, env: Sequence[str]) -> str:
     reply = outcome.reply
     redactor = scope.writer.redactor
     ToolCall.show(*map(codec.Encoded, reply.shown))
-    notes = _notes(reply, call.manifest if outcome.is_restored else None, redactor)
+    notes = _notes(reply, redactor)
     transcript = _for_the_user(outcome.printed, reply, notes)
+    remarks = [_HIDDEN_OUTPUT] if reply.has_hidden_output else []
+    if outcome.gone is not None:
+        notes.append(restart_notice(_listed(outcome.gone)))
+        remarks.append(_RESTARTED + (f" Also gone: {_listed(outcome.gone)}." if outcome.gone else ""))
+    if reply.error is not None:
+        remarks += _advice_on_files(*reply.error, scope.values)
     output = CallOutput.current()
     if output is not None:
-        output.keep(_shortened(transcript, _RESULT_CHARACTERS, redactor))
+        output.keep(with_remarks(_shortened(transcript, _RESULT_CHARACTERS, redactor), remarks))
     summary = _summary(scope.values, outcome)
     if reply.error is not None:
         kind, trace = reply.error
-        _warn_of_users_file(kind, trace, scope.values)
         texts = [_shortened(text, _ERROR_CHARACTERS, redactor).rstrip() for text in (transcript, trace)]
         raise ToolError(kind, "\n".join(filter(None, [*texts, summary if outcome.changes else UNCHANGED, *notes])))
     texts = [_shortened(text, _RESULT_CHARACTERS, redactor).rstrip() for text in (outcome.printed, reply.value)]
@@ -93,30 +101,27 @@ async def execute(code: str, seconds: float | None, env: Sequence[str]) -> str:
 
 
 class _Call:
-    """Executes code on the state of a scope.
-
-    Attributes:
-        manifest: that of the run's previous call of the tool, if there was one.
-    """
+    """Executes code on the state of a scope."""
 
     def __init__(self, scope: StateScope, code: str, seconds: float | None, env: Sequence[str]) -> None:
         self._scope = scope
         self._code = code
         self._seconds = seconds
         self._environment = {name: os.environ[name] for name in env if name in os.environ}
-        self.manifest: Manifest | None = None
+        self._agent = scope.writer.place.run.partition("~")[2]
+        self._before = Manifest()
         stored = scope.values.get(folders.KERNEL)
         if stored is not None:
-            self.manifest = Manifest.model_validate_json(unpack(folders.KERNEL, stored, scope.objects))
+            self._before = Manifest.model_validate_json(unpack(folders.KERNEL, stored, scope.objects))
 
     async def outcome(self) -> _Outcome:
         writer = self._scope.writer
         kernels = Kernels.of(writer.connection)
-        history = "" if self.manifest is None else self.manifest.history
-        async with kernels.lend(writer.place.run, history, writer.redactor) as kernel:
-            outcome = _Outcome(is_restored=kernel.values is None and self.manifest is not None)
+        async with kernels.lend(writer.place.run, self._before.history, writer.redactor) as kernel:
+            is_restored = kernel.values is None and bool(self._before.history)
+            outcome = _Outcome(gone=self._gone(is_restored=is_restored))
             try:
-                await self._converse(kernel, outcome)
+                await self._converse(kernel, outcome, is_restored=is_restored)
             except (_StoppedError, EOFError, OSError, ValueError) as error:
                 await in_thread(kernel.end)
                 kernels.check_open()
@@ -125,7 +130,15 @@ class _Call:
             outcome.printed = kernel.take_printed()
         return outcome
 
-    async def _converse(self, kernel: Process, outcome: _Outcome) -> None:
+    def _gone(self, *, is_restored: bool) -> list[str] | None:
+        """Return `_Outcome.gone`. A model also learns of a restart that only a sub-agent has met so far."""
+        before = self._before
+        if is_restored:
+            return list(dict.fromkeys(before.gone + before.unstored))
+        knows = not before.told or any(f"{self._agent}~".startswith(f"{agent}~") for agent in before.told)
+        return None if knows else before.gone
+
+    async def _converse(self, kernel: Process, outcome: _Outcome, *, is_restored: bool) -> None:
         try:
             async with asyncio.timeout(_TRANSFER_SECONDS):
                 await in_thread(lambda: kernel.begin(self._request(kernel), self._scope.objects))
@@ -143,8 +156,15 @@ class _Call:
         kernel.values = applied(self._scope.values, {name: value and value.stored for name, value in changes.items()})
         kernel.links = packed[folders.LINKS].objects if folders.LINKS in packed else self._objects_of_links()
         # What a library holds depends on the earlier code, on the values that it has read, and on each restart.
-        steps = [identity_of(self._scope.values), outcome.is_restored, self._code, identity_of(kernel.values)]
+        steps = [identity_of(self._scope.values), is_restored, self._code, identity_of(kernel.values)]
         kernel.history = manifest.history = codec.digest(steps)
+        manifest.sources = _digest_of_modules(manifest.modules, kernel.values)
+        if self._agent:
+            manifest.told = [] if is_restored else list(self._before.told)
+            manifest.gone = self._before.gone
+            if outcome.gone is not None:
+                manifest.told.append(self._agent)
+                manifest.gone = outcome.gone
         outcome.changes = {**changes, folders.KERNEL: pack(folders.KERNEL, manifest.model_dump_json().encode())}
 
     def _objects_of_links(self) -> Objects:
@@ -167,28 +187,33 @@ class _Call:
         if to_load and folders.LINKS in values:
             to_load.add(folders.LINKS)
         sent = {digest for name in to_load for digest in self._objects_of(values[name])}
+        has_same_modules = self._before.sources == _digest_of_modules(self._before.modules, values)
         return Request(
             code=self._code,
             environment=self._environment,
             values=values,
             to_load=sorted(to_load),
-            restored=self.manifest if kernel.values is None else None,
+            folders=self._before.folders if kernel.values is None else [],
+            modules=self._before.modules if has_same_modules else [],
             known=list(objects),
             sent=list(sent),
         )
 
 
-def _notes(reply: Reply, restored: Manifest | None, redactor: Redactor) -> list[str]:
+def _digest_of_modules(modules: Sequence[str], values: Mapping[str, StoredValue]) -> str:
+    starts = tuple(f"{folders.FILE}{module}{ending}" for module in modules for ending in "./")
+    return identity_of({name: stored for name, stored in values.items() if name.startswith(starts)})
+
+
+def _notes(reply: Reply, redactor: Redactor) -> list[str]:
     notes = [f"[{_shortened(note, _NOTE_CHARACTERS, redactor)}]" for note in reply.notes[:_MOST_NAMED]]
     if len(reply.notes) > _MOST_NAMED:
         notes.append(f"[The same goes for {len(reply.notes) - _MOST_NAMED} more variables.]")
-    if restored is not None:
-        notes.append(restart_notice(_listed(restored.unstored)))
     return notes
 
 
-def _warn_of_users_file(kind: str, trace: str, values: Mapping[str, StoredValue]) -> None:
-    """Tell the user if an error names a file that is in their folder, and not in the run's."""
+def _advice_on_files(kind: str, trace: str, values: Mapping[str, StoredValue]) -> list[str]:
+    """Return a remark if an error names a file that is in the user's folder, and not in the run's. Also warn of it."""
     message = trace.rpartition(f"{kind}: ")[2]
     for found in _PATHS.findall(message)[:_MOST_NAMED]:
         path = PurePath("".join(found))
@@ -198,11 +223,13 @@ def _warn_of_users_file(kind: str, trace: str, values: Mapping[str, StoredValue]
             continue
         # Unlike those of `Path`, these functions accept any text.
         if os.path.isfile(path) or (kind == "FileNotFoundError" and os.path.isdir(path)):  # noqa: PTH112, PTH113
-            warn(
-                f"The model's code did not find {path.as_posix()!r}. It is in your folder, but a run has its own "
-                'working directory. To give it the files of a folder, write python_tool(agentbook.files("folder")).'
+            advice = (
+                f"The code did not find {path.as_posix()!r}. It is in your folder, but a run has its own working "
+                f"directory. To give it a copy, write python_tool(agentbook.files({path.as_posix()!r}))."
             )
-            return
+            warn(advice)  # a script has no card
+            return [advice]
+    return []
 
 
 def _for_the_user(printed: str, reply: Reply, notes: list[str]) -> str:

@@ -102,19 +102,25 @@ class Kernel:
 
     def _load(self, request: Request, objects: Objects, reply: Reply) -> None:
         """Take over the variables and files that differ from this kernel's."""
+        for name in self._environment.keys() - request.environment.keys():  # a sub-agent's tool has named it
+            os.environ.pop(name, None)
         os.environ.update(request.environment.items() - self._environment.items())
         self._environment = request.environment
+        self._modules.imported = set(request.modules)
         values = request.values
-        for name in (self._stored.keys() - values.keys()) | (self._stored.keys() & request.to_load):
+        for name in (self._stored.keys() - values.keys()) | set(request.to_load):
             _variables.pop(name, None)
             self._fingerprints.pop(name, None)
-            if name.startswith(folders.FILE):
+            if name.startswith(folders.FILE) and name not in values:
                 (self._work / name).unlink(missing_ok=True)
-        self._stored = values
         files = {name: objects[values[name].sha256] for name in request.to_load if name.startswith(folders.FILE)}
-        folders.write_files(files, self._work)
-        if request.restored is not None:
-            self._restore(request.restored)
+        folders.write_files({name: files[name] for name in files.keys() - self._stored.keys()}, self._work, _create)
+        self._overwrite({name: files[name] for name in files.keys() & self._stored.keys()})
+        self._stored = values
+        for name in request.folders:
+            folders.check_name(folders.FILE + name)
+            with contextlib.suppress(OSError):  # another tool has put a file there
+                (self._work / name).mkdir(parents=True)
         loaded: dict[str, object] = {}
         names = set(request.to_load) - files.keys() - folders.INTERNAL
         # Data comes first, so that a class in a variable has its stored attributes, and not those of the worker's.
@@ -123,18 +129,17 @@ class Kernel:
                 loaded[name] = unpickle(name, values[name], objects)
             except (Exception, SystemExit) as error:  # noqa: BLE001 - such as a library that this machine lacks
                 reply.notes.append(_text(f"{name} is stored, but cannot be loaded here: {_reason(error)}"))
+        if request.modules:
+            self._overwrite(files)  # a module of the run may have written to them while it was imported
         _variables.update(sorted(loaded.items()))
         if folders.LINKS in request.to_load:
             links.join(_variables, unpack_links(values, objects))
         # Only now, because loading an instance sets the attributes of its class again.
         self._fingerprints |= {name: _fingerprint(_variables[name]) for name in loaded}
 
-    def _restore(self, manifest: Manifest) -> None:
-        self._modules.imported.update(manifest.modules)
-        for name in manifest.folders:
-            folders.check_name(folders.FILE + name)
-            with contextlib.suppress(OSError):  # another tool has put a file there
-                (self._work / name).mkdir(parents=True)
+    def _overwrite(self, files: dict[str, bytes]) -> None:
+        """Write in place, because the code may have a file open."""
+        folders.write_files(files, self._work, Path.write_bytes)
 
     def load_class(self, name: str) -> None:
         """Make a class that stored data names available to the codec, if the worker has it or it can be imported."""
@@ -151,6 +156,7 @@ class Kernel:
         process = os.getpid()
         displays.shown.clear()
         displays.captions.clear()
+        displays.hidden.clear()
         with _as_main():
             value, error = self._shell.execute(code)
             if os.getpid() != process:
@@ -163,6 +169,7 @@ class Kernel:
         if error is not None:
             reply.error = type(error).__name__, _text(self._shell.worded(error))
         reply.shown = list(displays.shown)
+        reply.has_hidden_output = bool(displays.hidden)
         reply.captions = [(_text(text), caption) for text, caption in displays.captions]
         with contextlib.suppress(SyntaxError, ValueError, RecursionError):
             _note_submodules(ast.parse(self._shell.transform_cell(code)))
@@ -264,6 +271,14 @@ def _fingerprint(value: object) -> pickling.Fingerprint | None:
         return None
 
 
+def _create(path: Path, data: bytes) -> None:
+    """Create a file, also where another tool has removed the files of a folder."""
+    for folder, _, _ in os.walk(path, topdown=False):
+        Path(folder).rmdir()
+    with path.open("xb") as file:
+        file.write(data)
+
+
 def _pack_file(name: str, path: Any, known: Collection[str]) -> Packed:
     if not folders.is_storable_file(path):
         raise ValueNotJournalable(name, "it is not a plain file")
@@ -275,7 +290,7 @@ def _flush_files(variables: dict[str, Any]) -> None:
     """Write the buffers of the files that the code has left open."""
     for value in variables.values():
         if issubclass(type(value), io.IOBase):
-            with contextlib.suppress(OSError, ValueError):
+            with contextlib.suppress(Exception):  # it is closed, or its own code fails
                 value.flush()
 
 

@@ -30,12 +30,18 @@ class Manifest(BaseModel):
         unstored: the variables and files that exist only in the kernel.
         folders: the empty ones.
         modules: those that the code has imported from the run's files.
+        sources: a digest of their files. A restore imports no file that another tool has changed since.
+        told: the sub-agents that know of the last restart, as long as the root agent does not.
+        gone: what these were told is gone.
     """
 
     history: str = ""
     unstored: list[str] = []
     folders: list[str] = []
     modules: list[str] = []
+    sources: str = ""
+    told: list[str] = []
+    gone: list[str] = []
 
 
 class Ready(BaseModel):
@@ -48,7 +54,8 @@ class Request(BaseModel):
 
     Attributes:
         environment: the variables that the user has named.
-        restored: what the run's previous kernel has left, if this is its first request.
+        folders: the empty ones to create.
+        modules: those of the run's files that may be imported without the code asking for them.
         known: the digests of all objects of the state, which the reply leaves out.
         sent: the digests of the message's objects, in their order.
     """
@@ -58,7 +65,8 @@ class Request(BaseModel):
     environment: dict[str, str]
     values: Values
     to_load: list[str]
-    restored: Manifest | None
+    folders: list[str]
+    modules: list[str]
     known: list[str]
     sent: list[str]
 
@@ -91,7 +99,8 @@ class Reply(BaseModel):
         shown: serialized values for the user.
         captions: the texts that the model gets for those values, each with what the user reads in its place.
         notes: what the model should know about values that could not be loaded or kept.
-        manifest: without its `history`. None if the changes cannot be stored, so that the kernel must end.
+        has_hidden_output: True if the user sees nothing of an HTML or interactive output.
+        manifest: the fields that a kernel knows. None if the changes cannot be stored, so that the kernel must end.
     """
 
     type: Literal["reply"] = "reply"
@@ -102,6 +111,7 @@ class Reply(BaseModel):
     packed: Values = {}
     deleted: list[str] = []
     notes: list[str] = []
+    has_hidden_output: bool = False
     manifest: Manifest | None = None
 
 

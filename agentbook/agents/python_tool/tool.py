@@ -97,7 +97,10 @@ def _checked_env(env: object) -> tuple[str, ...]:
 
 def _check_mapping(values: object) -> None:
     if values is not None and not isinstance(values, Mapping):
-        raise ConfigError(f"python_tool: give the {type(values).__name__} a name, as in python_tool(df=df).")
+        raise ConfigError(
+            f"python_tool: give the {type(values).__name__} a name, as in python_tool(df=df). For a file or a folder, "
+            "write python_tool(agentbook.files(path))."
+        )
 
 
 def _check_name(name: object) -> None:

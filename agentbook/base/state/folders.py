@@ -46,15 +46,15 @@ class ValueTooLarge(ValueNotJournalable):
 
 
 def files(folder: str | os.PathLike[str]) -> dict[str, bytes]:
-    """Read a small folder, for ``book.start(…, state=files("repo"))``. The run works on a copy.
+    """Read a small folder or one file, for ``book.start(…, state=files("repo"))``. The run works on a copy.
 
     Links, permissions, empty folders, ``.git``, ``.venv``, ``node_modules`` and caches are left out.
 
     Returns:
-        Each file's content, by its path in the folder with the prefix ``./``.
+        Each file's content, by its path in the folder, or by its own name, with the prefix ``./``.
 
     Raises:
-        UsageError: There is no such folder.
+        UsageError: There is no such folder or file.
         ValueNotJournalable: It has more than 2,000 files, or a file of more than 256 MB.
 
     Example:
@@ -63,10 +63,10 @@ def files(folder: str | os.PathLike[str]) -> dict[str, bytes]:
         ...     return book.start(agent, "Fix the typos.", state=agentbook.files("drafts"))
     """
     root = Path(folder)
-    if not root.is_dir():
-        raise UsageError(f"{root} is not a folder. Pass the folder whose files the run should start with.")
+    if not (root.is_dir() or root.is_file()):
+        raise UsageError(f"{root} is not a folder or a file. Pass the one that the run should start with.")
     found: dict[str, bytes] = {}
-    for name, path in entries(root):
+    for name, path in entries(root) if root.is_dir() else [(FILE + root.name, root.resolve())]:
         if is_storable_file(path):
             _check_count(len(found) + 1)
             check_size(name, path.stat().st_size)
@@ -101,7 +101,7 @@ def _create(path: Path, data: bytes) -> None:
         file.write(data)
 
 
-def write_files(contents: Mapping[str, bytes], folder: Path, write: Callable[[Path, bytes], None] = _create) -> None:
+def write_files(contents: Mapping[str, bytes], folder: Path, write: Callable[[Path, bytes], object] = _create) -> None:
     """Write files to an empty folder. Raises `UsageError` if this system would take a name for something else."""
     check_names(contents)
     for name in contents:

@@ -38,14 +38,28 @@ def _is_tuple(value: object) -> bool:
     return kind is tuple or (issubclass(kind, tuple) and hasattr(kind, "_make"))
 
 
-def _attributes(value: object) -> dict[str, object]:
-    """Return the attributes that are searched. Those of a class or an enum's member belong to the whole process."""
-    kind = type(value)
-    is_record = kind.__module__ == "__main__" or is_dataclass(kind) or issubclass(kind, SimpleNamespace | BaseModel)
-    if is_record and not issubclass(kind, type | Enum):
-        with contextlib.suppress(AttributeError):  # it has slots
-            return object.__getattribute__(value, "__dict__")
-    return {}
+class _Attributes:
+    """The attributes of an object that are searched. Those of a class or an enum's member belong to the process."""
+
+    def __init__(self, value: object) -> None:
+        self._value = value
+        self.found: dict[str, object] = {}
+        kind = type(value)
+        is_record = kind.__module__ == "__main__" or is_dataclass(kind) or issubclass(kind, SimpleNamespace | BaseModel)
+        if not is_record or issubclass(kind, type | Enum):
+            return
+        with contextlib.suppress(AttributeError):
+            self.found = dict(object.__getattribute__(value, "__dict__"))
+        slots = (name for base in kind.__mro__ for name in vars(base).get("__slots__", ()) if name[:2] != "__")
+        for name in slots:
+            with contextlib.suppress(AttributeError):  # not assigned
+                self.found[name] = object.__getattribute__(value, name)
+
+    def __getitem__(self, name: str) -> object:
+        return self.found[name]
+
+    def __setitem__(self, name: str, value: object) -> None:
+        object.__setattr__(self._value, name, value)
 
 
 def _parts(value: Any) -> Iterable[tuple[int | str, object]]:
@@ -54,12 +68,19 @@ def _parts(value: Any) -> Iterable[tuple[int | str, object]]:
         return enumerate(list(value.values()))
     if type(value) in _LISTS or _is_tuple(value):
         return enumerate(list(value))
-    return list(_attributes(value).items())
+    return _Attributes(value).found.items()
 
 
 def _is_mutable(value: object) -> bool:
-    """By Python's convention, an object that is hashed by its content never changes."""
-    return type(value).__hash__ in (None, object.__hash__)
+    """By Python's convention, an object that is hashed by its content never changes. Own classes may break that."""
+    return type(value).__hash__ in (None, object.__hash__) or bool(_Attributes(value).found)
+
+
+def _holds_only_atoms(value: Any) -> bool:
+    """Spare the search a loop in Python over each row of a long list."""
+    if type(value) is dict:
+        return _ATOMS.issuperset(map(type, value.values()))
+    return type(value) in (list, tuple) and _ATOMS.issuperset(map(type, value))
 
 
 def _place(trail: Any) -> Place:
@@ -89,12 +110,11 @@ def find(*groups: Mapping[str, object], elsewhere: Iterable[tuple[object, Link]]
                 if id(part) in trails:
                     later[id(part)].append(_place((trail, step)))
                     continue
-                if kind is dict or _is_mutable(part):
+                if kind is dict or kind is list or _is_mutable(part):
                     trails[id(part)] = trail, step
-                is_flat = kind in (dict, list, tuple) and _ATOMS.issuperset(
-                    map(type, part.values() if kind is dict else part)
-                )
-                if not is_flat:
+                elif not _is_tuple(part):
+                    continue
+                if not _holds_only_atoms(part):
                     queue.append((_parts(part), (trail, step)))
     for value, places in elsewhere:
         later[id(value)] += places
@@ -157,7 +177,7 @@ class _Tree:
             elif type(value) in _LISTS or _is_tuple(value):
                 holder, key = value, step
             else:
-                holder, key = _attributes(value), step
+                holder, key = _Attributes(value), step
         return holder, key
 
 

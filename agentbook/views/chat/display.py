@@ -395,10 +395,15 @@ def _called(placed: Placed) -> str:
     row += f'<span class="ab-how ab-{entry.tone}" title="{escape(meaning)}">{escape(how)}</span>'
     error = entry.error
     if error and entry.listings:  # the whole traceback follows the code
-        error = error.rpartition("\n")[2] if placed.is_finished else None
+        error = _without_traceback(error) if placed.is_finished else None
     if error:
         row += f' <span class="ab-raised">{escape(error)}</span>'
     return row
+
+
+def _without_traceback(error: str) -> str:
+    """Return the line of an error that names the exception. Its message may have further lines."""
+    return next((line for line in error.split("\n") if not line.startswith((" ", "Traceback ("))), "")
 
 
 def _html_ask(ask: Ask) -> str:

@@ -76,7 +76,7 @@ def _with_reuse(entry: Entry, remarks: Mapping[str, str], reused_within: Mapping
     if entry.kind != "call" or position is None:
         return entry
     if position in remarks:
-        entry = replace(entry, remark=remarks[position])
+        entry = replace(entry, remark=" ".join(filter(None, [entry.remark, remarks[position]])))
     if position in reused_within:
         reused = f"↺ {words.plural(reused_within[position], 'call')} reused"
         entry = replace(entry, note=words.joined(reused, entry.note))

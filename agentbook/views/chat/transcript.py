@@ -57,6 +57,7 @@ from agentbook.views.listings import (
     listed_arguments,
     listings_of,
     output_of,
+    remark_of,
 )
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline.run_timeline import Child, Timeline
@@ -618,6 +619,7 @@ class Transcript:
             listings=listings,
             output=output_of(call) if listings else "",
             changed=state.phrases_of(call),
+            remark=remark_of(call),
             did=model_activity.summary(call.events[-1].activity) or None,
             asked=call.name == FINAL_ANSWER and call.status in ("open", "completed"),
             panel=Panel(call, self._history.calls),

@@ -18,6 +18,7 @@ from agentbook import Agent, ConfigError, RecordedModel, ScriptedModel, ToolCall
 from agentbook.agents.python_tool import kernels, processes
 from agentbook.base import system
 from agentbook.base.notices import RESTARTED, restart_notice
+from agentbook.views.listings import remark_of
 
 CRASH = "__import__('os')._exit(3)"
 PID = "__import__('os').getpid()"
@@ -131,11 +132,63 @@ def test_another_tool_changes_the_variables_and_files_of_a_running_kernel(new_bo
     assert found[5] == "(False, 'b')"
 
 
-def test_a_sub_agent_continues_with_the_kernel_and_its_failure_restarts_it(new_book):
-    def helper(name, *ending):
-        model = ScriptedModel([ToolCall("python", {"code": "next(ticks)"}), *ending])
-        return sub_agent(name, "Helps.", Agent(name, model=model, tools=[python_tool(approve=False)]))
+def test_another_tool_replaces_an_open_file_and_a_folder(new_book):
+    agent = coder(
+        "import os; os.makedirs('a/b'); open('a/b/f', 'w').close(); log = open('log', 'a'); log.write('a');",
+        own("state = locals(); state['./log'] += b'b'; del state['./a/b/f']; state['./a'] = b'file'; del state"),
+        "log.write('c'); log.flush(); open('log').read(), open('a').read()",
+        tools=[change],
+    )
+    assert results(new_book().start(agent, "go"))[2] == "('abc', 'file')\n[Changed: ./log.]"
 
+
+def test_own_objects_with_a_hash_or_slots_keep_their_references_through_a_restart(new_book):
+    code = """
+class Order:
+    def __hash__(self): return 1
+class Shop:
+    __slots__ = ("orders",)
+first, second, shop = Order(), Order(), Shop()
+first.partner, second.partner = second, first
+orders = shop.orders = [first]
+"""
+    agent = coder(code, CRASH, "shop.orders is orders, orders[0] is second.partner is first")
+    assert results(new_book().start(agent, "go"))[2].startswith("(True, True)")
+
+
+def test_a_restore_imports_no_file_that_another_tool_has_changed_and_an_import_changes_no_file(new_book):
+    files = {"./prepare.py": b"with open('total', 'w') as file: file.write('0')"}
+    agent = coder(
+        "import prepare, pathlib; pathlib.Path('total').write_text('320');",
+        CRASH,
+        "pathlib.Path('total').read_text()",
+        own("locals()['./prepare.py'] = b'print(\"other code\")'"),
+        CRASH,
+        "1 + 1",
+        tools=[change],
+    )
+    found = results(new_book().start(agent, "go", state=files))
+    assert found[2].startswith("'320'\n[Python")
+    assert found[5].startswith("2\n[prepare is stored, but cannot be loaded here")
+
+
+def helper(name, *steps, **options):
+    script = [ToolCall("python", {"code": step}) if isinstance(step, str) else step for step in steps]
+    model = ScriptedModel([*script, "done"])
+    return sub_agent(name, "Helps.", Agent(name, model=model, tools=[python_tool(approve=False, **options)]))
+
+
+def test_a_restart_in_a_sub_agent_is_told_to_its_parent_which_gets_none_of_its_environment(new_book, monkeypatch):
+    monkeypatch.setenv("SHOP_URL", "private")
+    look = "__import__('os').environ.get('SHOP_URL')"
+    crashing = helper("crashing", CRASH, look, look, env=["SHOP_URL"])
+    agent = coder("ticks = (i for i in 'a')", ToolCall("crashing", {"input": "go"}), look, look, tools=[crashing])
+    notice = restart_notice("ticks")
+    found = results(new_book().start(agent, "go"))
+    assert found[3:] == [f"'private'\n{notice}", "'private'", f"[No output.]\n{notice}", "[No output.]"]
+
+
+def test_a_sub_agent_continues_with_the_kernel_and_its_failure_restarts_it(new_book):
     def fail(_):
         raise agentbook.Failure("no answer")
 
@@ -145,7 +198,7 @@ def test_a_sub_agent_continues_with_the_kernel_and_its_failure_restarts_it(new_b
         "next(ticks)",
         ToolCall("bad", {"input": "go"}),
         "pass",
-        tools=[helper("good", "done"), helper("bad", fail)],
+        tools=[helper("good", "next(ticks)"), helper("bad", "next(ticks)", fail)],
     )
     _, _, of_good, of_parent, _, of_bad, last = results(new_book().start(agent, "go"))
     assert (of_good, of_parent, of_bad) == ("'a'", "'b'", "'c'")
@@ -178,8 +231,9 @@ def test_pictures_and_tables_are_shown_and_other_rich_output_is_announced(new_bo
     chart, html, _, *tables = results(run)
     calls = [call for call in run.calls() if call.kind == "tool"]
     assert "is not shown to the user" in chart
-    assert "is not shown. The model was told." in calls[0].end.printed
-    assert html.startswith("**a**\n<IPython.core.display.HTML object>\n(The HTML")
+    assert chart.count("not shown") == 1
+    assert "is not shown. The model was told." in remark_of(calls[0])
+    assert html.startswith("**a**\n<IPython.core.display.HTML object>\n(This HTML")
     assert [len(call.end.shown) for call in calls] == [0, 0, 1, 0, 1]
     assert [n for n in range(25) for text in tables if f"column_{n}" not in text] == []
 
@@ -194,7 +248,9 @@ def test_the_user_is_told_how_to_pass_a_file_that_the_code_cannot_find(new_book,
         "import polars; polars.read_csv('sales.csv')",
     ]
     with pytest.warns(agentbook.AgentbookWarning, match=r"did not find 'sales.csv'.*agentbook\.files") as warned:
-        found = results(book.start(coder(*reads, "open('other.csv')"), "go"))
+        found = results(run := book.start(coder(*reads, "open('other.csv')"), "go"))
+    assert "agentbook.files('sales.csv')" in remark_of(run.calls().find("1.1"))
+    assert agentbook.files("sales.csv") == {"./sales.csv": b"a"}
     assert len(warned) == len(reads)
     assert "agentbook.files" not in str(found)
 

@@ -38,3 +38,18 @@ def test_a_row_names_the_tables_that_its_code_has_displayed(book):
     run.wait()
     outcomes = [entry.call.partition(" → ")[2] for entry in run.chat.entries if entry.kind == "call"]
     assert outcomes == ["(table, 2 rows)", "ok (table, 2 rows)", "(2 tables)", "1"]
+
+
+def test_a_folded_row_names_the_error_and_has_a_restart_below_it(book):
+    cells = ("rows = (n for n in [1])", "__import__('os')._exit(1)", "print('so far')\nraise OSError('gone\\n  ^^^')")
+    run = book.start(analyst(*cells, approve=False), "Go.")
+    run.wait()
+
+    _, crashed, failed = (entry for entry in run.chat.entries if entry.kind == "call")
+    assert [phrase.verb for entry in (crashed, failed) for phrase in entry.changed] == [
+        "no variable or file was changed"
+    ]
+    assert (failed.output, failed.error.splitlines()[-2:]) == ("so far", ["OSError: gone", "  ^^^"])
+    assert failed.remark.startswith("Python was restarted before this call.")
+    assert failed.remark.endswith("Also gone: rows.")
+    assert '<span class="ab-raised">OSError: gone</span>' in run.chat._repr_html_()

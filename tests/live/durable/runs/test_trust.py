@@ -215,7 +215,7 @@ def test_stored_code_waits_for_trust_and_is_not_lost(folders, make, define, use)
     assert "came with this copy" in outcome(run.fork())
     run.book.trust()
     run.resume()
-    assert run.wait() == "42"
+    assert run.wait().splitlines()[0] == "42"
 
 
 def test_a_try_that_hands_a_pickle_to_a_sub_agent_waits_for_trust(folders):
@@ -277,4 +277,4 @@ def test_an_edited_block_waits_for_trust(folders):
     with pytest.raises(RunHalted, match="came with this copy"):
         cell("python:f=lambda:42", "python:f()")
     book.trust()
-    assert cell("python:f=lambda:42", "python:f()") == "42"
+    assert cell("python:f=lambda:42", "python:f()").splitlines()[0] == "42"
