@@ -62,6 +62,7 @@ def pytest_generate_tests(metafunc):
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config, items):
     tiers.mark_slow(items)
+    tiers.mark_exhaustive(items)
     _extend_browser_timeouts(items)
     yield  # pytest applies -m and -k
     if hasattr(config, "workerinput"):

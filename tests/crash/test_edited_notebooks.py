@@ -84,6 +84,7 @@ def test_a_steer_an_edit_and_a_kill_between_two_tries_keep_the_invariants(open_n
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.sampled
 def test_random_actions_keep_the_invariants(open_notebook, seed):
     source, first_action = OPENINGS[seed % len(OPENINGS)]
     user = open_notebook(source, seed, UserOfVsCode if seed % 2 else User)

@@ -112,6 +112,7 @@ def assert_readable(page, graph, shoot, name):
 
 
 @pytest.mark.parametrize("name", RUNS)
+@pytest.mark.sampled
 def test_both_forms_of_a_run_are_readable_without_scrolling_sideways(page, new_book, shoot, name):
     run = RUNS[name](new_book())
     assert_readable(page, run.graph(folded=False), shoot, f"{name}-calls")

@@ -36,5 +36,6 @@ def test_a_new_effect_that_no_edit_has_caused_waits_for_an_approval(notebook, ro
 
 @pytest.mark.rule("a-cell-reads-again")
 @pytest.mark.parametrize("row", cases(ROWS))
+@pytest.mark.sampled
 def test_a_cell_gives_the_current_answer_or_names_what_it_has_kept(notebook, row):
     notebook.check(row)

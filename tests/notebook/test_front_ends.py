@@ -206,6 +206,7 @@ def test_jupyterlab_recognizes_the_cells_that_vs_code_has_saved(session):
 @pytest.mark.rule("recorded-work-is-not-repeated")
 @pytest.mark.parametrize("front_end", ["VS Code", "classic"])
 @pytest.mark.parametrize("magic", ["%followup --wait", "%followup run --wait"])
+@pytest.mark.sampled
 def test_an_old_follow_up_without_an_id_shows_its_answer_and_sends_nothing(session, front_end, magic):
     document = session.document
     execute = document.run if front_end == "VS Code" else lambda cell: session.kernel.execute(cell.source)

@@ -203,6 +203,7 @@ def test_each_starter_of_the_fence_page_gets_the_counterexample_of_the_notebook(
         assert diagram.get_attribute("alt") == repr(grade).partition("The shortest schedule:\n")[2]
 
 
+@pytest.mark.exhaustive
 def test_the_fence_page_gives_each_reference_solution_its_verdict(tab):
     tab.goto(FENCE)
     for number, verdict, work in fence_solutions.CASES:
@@ -217,6 +218,7 @@ def test_the_fence_page_gives_each_reference_solution_its_verdict(tab):
         assert ("PASSED" in shown) == (verdict == "pass"), work.__name__
 
 
+@pytest.mark.exhaustive
 def test_the_fence_page_explains_broken_code_and_recovers(tab):
     tab.goto(FENCE)
     level = FenceLevel(tab, 1)

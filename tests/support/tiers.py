@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections import Counter
 
 import pytest
 
@@ -35,6 +36,17 @@ def mark_slow(items: list[pytest.Item]) -> None:
             has_fast_case.add(test)
         else:
             item.add_marker("slow")
+
+
+def mark_exhaustive(items: list[pytest.Item]) -> None:
+    """Add the marker `exhaustive` to two in three of the slow cases of each test that is marked `sampled`."""
+    seen = Counter[str]()
+    for item in items:
+        if item.get_closest_marker("sampled") and item.get_closest_marker("slow"):
+            test = item.nodeid.partition("[")[0]
+            if seen[test] % 3:
+                item.add_marker("exhaustive")
+            seen[test] += 1
 
 
 def refuse_slow_rule(test: pytest.Item) -> None:

@@ -156,8 +156,8 @@ class _Call:
         kernel.values = applied(self._scope.values, {name: value and value.stored for name, value in changes.items()})
         kernel.links = packed[folders.LINKS].objects if folders.LINKS in packed else self._objects_of_links()
         # What a library holds depends on the earlier code, on the values that it has read, and on each restart.
-        steps = [identity_of(self._scope.values), is_restored, self._code, identity_of(kernel.values)]
-        kernel.history = manifest.history = codec.digest(steps)
+        before, after = identity_of(self._scope.values), identity_of(kernel.values)
+        kernel.history = manifest.history = codec.digest([before, is_restored, self._code, after])
         manifest.sources = _digest_of_modules(manifest.modules, kernel.values)
         if self._agent:
             manifest.told = [] if is_restored else list(self._before.told)

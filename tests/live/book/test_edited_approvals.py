@@ -71,6 +71,7 @@ def test_a_tool_its_reconciler_its_halt_and_its_proof_see_the_approved_arguments
 
 @pytest.mark.parametrize("outcome", ["Done.", None, {"ok": True}, ValueError("declined"), TimeoutError()], ids=repr)
 @pytest.mark.parametrize("host", ["agent", "pydantic-ai"])
+@pytest.mark.sampled
 def test_the_model_reads_the_changed_arguments_and_so_does_that_of_a_fork(book, host, outcome):
     def refund(order: int, cents: int) -> object:
         if isinstance(outcome, ValueError):

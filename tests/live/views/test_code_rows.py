@@ -4,6 +4,7 @@ import pytest
 from support.deadlines import DEADLINE
 
 from agentbook import Agent, ScriptedModel, ToolCall, python_tool
+from agentbook.views.chat.display import render_html
 
 
 def analyst(*cells, approve=True):
@@ -52,4 +53,4 @@ def test_a_folded_row_names_the_error_and_has_a_restart_below_it(book):
     assert (failed.output, failed.error.splitlines()[-2:]) == ("so far", ["OSError: gone", "  ^^^"])
     assert failed.remark.startswith("Python was restarted before this call.")
     assert failed.remark.endswith("Also gone: rows.")
-    assert '<span class="ab-raised">OSError: gone</span>' in run.chat._repr_html_()
+    assert '<span class="ab-raised">OSError: gone</span>' in render_html(run.chat)

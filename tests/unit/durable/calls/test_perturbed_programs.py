@@ -139,6 +139,7 @@ def faults(end, halts, world):
 @pytest.mark.rule("changed-code-halts")
 @pytest.mark.parametrize("quarter", [0, slow(1), slow(2), slow(3)])
 @pytest.mark.parametrize("host", HOSTS)
+@pytest.mark.sampled
 def test_no_order_is_paid_twice_and_every_halt_has_a_cause(host, quarter):
     is_sampled = HOSTS[host].is_slow and "PERTURBED_PROGRAMS" not in os.environ
     for seed in SEEDS[: times(len(SEEDS))] if is_sampled else SEEDS:
