@@ -126,7 +126,7 @@ def remark_of(call: Call) -> str | None:
     if call.end is None or not call.runs_code:
         return None
     _, remarks = split_remarks(call.end.printed)
-    return sentence(" ".join(remarks), _REMARK_CHARACTERS) or None
+    return sentence(" ".join(remarks), _REMARK_CHARACTERS) if remarks else None
 
 
 def _printed(call: Call) -> str:

@@ -51,6 +51,7 @@ def test_a_folded_row_names_the_error_and_has_a_restart_below_it(book):
         "no variable or file was changed"
     ]
     assert (failed.output, failed.error.splitlines()[-2:]) == ("so far", ["OSError: gone", "  ^^^"])
+    assert crashed.remark is None
     assert failed.remark.startswith("Python was restarted before this call.")
     assert failed.remark.endswith("Also gone: rows.")
     assert '<span class="ab-raised">OSError: gone</span>' in render_html(run.chat)
