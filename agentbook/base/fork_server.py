@@ -60,9 +60,6 @@ class Forked:
             with contextlib.suppress(ProcessLookupError):  # it has just exited
                 os.kill(self.pid, signum)
 
-    def terminate(self) -> None:
-        self.send_signal(signal.SIGTERM)
-
     def kill(self) -> None:
         self.send_signal(signal.SIGKILL)
 

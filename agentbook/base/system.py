@@ -18,7 +18,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
+from typing import IO, Any, NamedTuple, NoReturn, TypeVar
 
 if sys.platform == "win32":
     import _winapi
@@ -26,9 +26,6 @@ if sys.platform == "win32":
 else:
     import fcntl
     import termios
-
-if TYPE_CHECKING:
-    from agentbook.base.fork_server import Forked
 
 T = TypeVar("T")
 
@@ -352,7 +349,7 @@ def run_apart(
     return subprocess.CompletedProcess(command, child.returncode, stdout, stderr)
 
 
-def request_exit(child: subprocess.Popen[bytes] | Forked) -> None:
+def request_exit(child: subprocess.Popen[bytes]) -> None:
     """Send SIGTERM to a child, where it can handle that."""
     if sys.platform != "win32":
         child.terminate()

@@ -32,7 +32,7 @@ def command_line(module: str, arguments: Sequence[object], path: Sequence[str]) 
 
 
 def main(worker: int, folder: str) -> None:
-    parent = os.getppid()
+    server = os.getppid() if system.FORKS else None
     must_end = threading.Event()
     signal.signal(signal.SIGTERM, lambda _number, _frame: must_end.set())
     Path(folder).mkdir(mode=0o700)
@@ -41,7 +41,7 @@ def main(worker: int, folder: str) -> None:
         command = [python, *command_line(KERNEL, [folder], sys.path)]
         tree = system.ProcessTree(command, environment, lambda: import_module(KERNEL).main(folder))
         _release_pipes()
-        threading.Thread(target=_watch, args=(worker, parent, must_end, tree), daemon=True).start()
+        threading.Thread(target=_watch, args=(worker, server, must_end, tree), daemon=True).start()
         code = tree.root.wait()
         tree.kill()
     finally:
@@ -56,12 +56,12 @@ def _release_pipes() -> None:
     os.dup2(nothing, 1)
 
 
-def _watch(worker: int, parent: int, must_end: threading.Event, tree: system.ProcessTree) -> None:
+def _watch(worker: int, server: int | None, must_end: threading.Event, tree: system.ProcessTree) -> None:
     # Not a pipe that closes with the worker: a process that the worker has forked would keep it open.
     with contextlib.suppress(psutil.Error):
         process = psutil.Process(worker)
         while process.is_running() and process.status() != psutil.STATUS_ZOMBIE and not must_end.wait(_POLL_SECONDS):
-            if os.getppid() != parent:  # without its fork server, the worker cannot end this process
+            if server is not None and os.getppid() != server:  # without it, the worker cannot end this process
                 break
     with contextlib.suppress(psutil.Error):
         tree.root.kill()

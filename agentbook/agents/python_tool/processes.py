@@ -8,6 +8,7 @@ import contextlib
 import os
 import re
 import secrets
+import signal
 import subprocess
 import sys
 import tempfile
@@ -244,7 +245,10 @@ class Process:
 
 def _end(child: Guard) -> None:
     """Kill a guard's kernel, after which the guard cleans up. It may not have started the kernel yet."""
-    system.request_exit(child)  # in a notebook, the child may be only the guard's stand-in
+    if isinstance(child, Forked):
+        child.send_signal(signal.SIGTERM)
+    else:
+        system.request_exit(child)  # in a notebook, the child is only the guard's stand-in
     for _ in range(_END_ATTEMPTS):
         if child.poll() is not None:
             break

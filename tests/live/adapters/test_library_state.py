@@ -271,7 +271,8 @@ def test_an_agent_without_a_run_of_its_own_is_refused_before_its_first_request(b
 
 @both
 def test_the_python_tool_has_its_variables_and_its_approval_and_reports_errors(book, make):
-    run = book.start(make([python_tool(notes=["x"]), recall]), "python:notes.append('a') python:1/0+recall:")
+    plan = "python:notes.append('a') python:notes.append('b');1/0+recall:"
+    run = book.start(make([python_tool(notes=["x"]), recall]), plan)
 
     for number in (1, 2):
         wait_until(lambda number=number: [f"python-{number}" in item.subject for item in run.pending()] == [True])
@@ -279,7 +280,7 @@ def test_the_python_tool_has_its_variables_and_its_approval_and_reports_errors(b
 
     answer = run.wait(DEADLINE)
     assert "ZeroDivisionError" in answer
-    assert answer.endswith("; x a")
+    assert answer.endswith("; x a b")
     assert make is function_agent or "notes: list" in str(run.calls().find("1.0").request)
 
 
