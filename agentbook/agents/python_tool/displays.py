@@ -83,7 +83,7 @@ def present_bundle(bundle: dict[str, Any]) -> str:
     if all(kind in _TEXTS for kind in bundle):
         return text
     if "\n" in text.strip():  # such as the table of a query
-        captions.append((_ONLY_TEXT, ""))
+        captions.append((_ONLY_TEXT, "(Its HTML form is not shown.)"))
         return f"{text.rstrip()}\n{_ONLY_TEXT}"
     hidden.append(text)
     if len(hidden) > 1 and not text:  # a chart may come in several bundles

@@ -149,8 +149,9 @@ class Kernels:
             raise JournalUnavailable("The book was closed during a call of the Python tool. Open it again to resume.")
 
     async def _aclose(self) -> None:
-        assert self._reviews is not None
-        self._reviews.cancel()
+        if self._reviews is not None:
+            self._reviews.cancel()
+        self._reviews = None  # it refers to the connection, which could otherwise never be collected
         self._is_closed = True
         await in_thread(self.close)
 

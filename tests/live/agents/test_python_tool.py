@@ -226,15 +226,18 @@ def test_pictures_and_tables_are_shown_and_other_rich_output_is_announced(new_bo
         "import PIL.Image\nPIL.Image.new('RGB', (2, 2)).save('a.png')\nImage('a.png')",
         "import pandas as pd, polars as pl\nwide = {f'column_{n}': [n] for n in range(25)}\nprint(pd.DataFrame(wide))",
         "pl.DataFrame(wide)",
+        "import duckdb\nduckdb.sql('select 1')",
     )
     run = new_book().start(agent, "go")
-    chart, html, _, *tables = results(run)
+    chart, html, _, *tables, query = results(run)
     calls = [call for call in run.calls() if call.kind == "tool"]
     assert "is not shown to the user" in chart
     assert chart.count("not shown") == 1
     assert "is not shown. The model was told." in remark_of(calls[0])
     assert html.startswith("**a**\n<IPython.core.display.HTML object>\n(This HTML")
-    assert [len(call.end.shown) for call in calls] == [0, 0, 1, 0, 1]
+    assert [len(call.end.shown) for call in calls] == [0, 0, 1, 0, 1, 0]
+    assert "not shown to the user" in query
+    assert (remark_of(calls[-1]), calls[-1].end.printed.splitlines()[-1]) == (None, "(Its HTML form is not shown.)")
     assert [n for n in range(25) for text in tables if f"column_{n}" not in text] == []
 
 
