@@ -202,7 +202,7 @@ class SessionState:
         label = str(new.digest)[:16] if self._follows_edits else tool.name
         values = await self._stored(f"values-{label}", new)
         self._warn_if_unused(new, values)
-        self._values = applied(values, dict(await self._load()))
+        self._values = applied(values, dict(await self._load()))  # the links of the present variables stay
         self._known.update(names)
 
     async def _stored(self, step: str, new: InitialState) -> Values:

@@ -62,7 +62,9 @@ def present(value: Any) -> str | None:
 def _text_of_table(table: Any) -> str:
     """Return a table's `repr`, with the names of all columns if that leaves some out."""
     text = repr(table)
-    columns = getattr(table, "column_names" if isinstance(table, loaded_class("pyarrow", "Table")) else "columns", ())
+    if len(table.shape) == 1:
+        return text
+    columns = table.column_names if isinstance(table, loaded_class("pyarrow", "Table")) else table.columns
     names = [str(column) for column in columns if not isinstance(column, tuple)]
     if all(name in text for name in names):
         return text

@@ -195,10 +195,8 @@ class Process:
             return "TooMuchOutput", f"The code was stopped after it had printed {_MOST_PRINTED_BYTES // 2**20} MB."
         self.last_memory = system.memory_of(self._pid) if self._pid else 0
         if self.last_memory > MOST_BYTES:
-            return (
-                "MemoryError",
-                f"The code was stopped, because it used over {MOST_BYTES / 2**30:.1f} GB of memory.",
-            )
+            used = f"{MOST_BYTES / 2**30:.1f} GB"
+            return "MemoryError", f"The code was stopped, because it used over {used} of memory. Load less at a time."
         return None
 
     def _printed_size(self) -> int:

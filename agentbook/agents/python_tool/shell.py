@@ -156,10 +156,8 @@ class RunFiles:
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         if path is not None or not (name in self.imported or self._is_asked_by_code()):
             return None
-        folders = [os.path.abspath(os.curdir), self._work]  # noqa: PTH100
-        for folder in folders:
-            sys.path_importer_cache.pop(folder, None)  # the code may have just written the file
-        spec = PathFinder.find_spec(name, folders)
+        PathFinder.invalidate_caches()  # the code may have just written the file
+        spec = PathFinder.find_spec(name, ["", self._work])
         if spec is not None:
             self.imported.add(name)
         return spec

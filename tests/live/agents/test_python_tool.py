@@ -241,6 +241,16 @@ def test_pictures_and_tables_are_shown_and_other_rich_output_is_announced(new_bo
     assert [n for n in range(25) for text in tables if f"column_{n}" not in text] == []
 
 
+@pytest.mark.posix
+def test_a_series_may_have_the_label_columns_and_the_working_directory_may_be_gone(new_book):
+    agent = coder(
+        "import pandas as pd\npd.Series({'rows': 3, 'columns': 5})",
+        "import os; os.mkdir('a'); os.chdir('a'); os.rmdir('../a')\nimport missing",
+    )
+    series, imported = results(new_book().start(agent, "go"))
+    assert (series.split()[:4], "No module named 'missing'" in imported) == (["rows", "3", "columns", "5"], True)
+
+
 def test_the_user_is_told_how_to_pass_a_file_that_the_code_cannot_find(new_book, tmp_path, monkeypatch):
     book = new_book()
     monkeypatch.chdir(tmp_path)
@@ -275,6 +285,16 @@ def test_the_kernel_gets_only_basic_environment_variables_and_the_named_ones(new
     inherited = "'SHOP_TOKEN' in __import__('psutil').Process().environ()"
     run = new_book().start(coder(f"{names}, {inherited}", env=["SHOP_URL", "SHOP_UNSET"]), "go")
     assert results(run) == ["(['PATH', 'SHOP_URL'], False)"]
+
+
+def test_the_code_can_use_a_named_credential_which_is_redacted_when_printed(new_book, monkeypatch):
+    monkeypatch.setenv("SHOP_TOKEN", "hunter2-hunter2")
+    token = "__import__('os').environ['SHOP_TOKEN']"
+    [result] = results(
+        new_book(secrets=("SHOP_TOKEN",)).start(coder(f"len({token}), {token}", env=["SHOP_TOKEN"]), "go")
+    )
+    assert result.startswith("(15, ")
+    assert "hunter2" not in result
 
 
 def busy(report: Path, then: str = "re.match('(a*)*b', 'a' * 99)") -> str:
