@@ -117,7 +117,6 @@ class Check(DryRun):
         self.earlier.copier = partial(_CheckInterceptor, self)
         self.past = past
         self.reads = reads
-        self.scope = Checking()
         self.read: dict[str, Finding | None] = {}
         self.not_run: dict[str, WhyNotRun] = {}
         self.fresh: list[OriginalCall] = []
@@ -140,7 +139,7 @@ class Check(DryRun):
         enter_run("", self.run.run, self.run.fork)
         runs = ChildRuns(self._connection)  # they advance without an engine
         self.run = await runs.begin(self.run)
-        with self.scope:
+        with Checking():
             while True:
                 await self._execute_turn()
                 last = await storage.last_record(self._connection, self.run.run, self.run.step_name)
