@@ -8,7 +8,7 @@ from providers.script import Answer, Call
 from providers.server import ModelServer
 from support.deadlines import DEADLINE
 
-from agentbook import AgentbookWarning, FunctionAgent, journaled_tools
+from agentbook import FunctionAgent, journaled_tools
 
 
 class Loop:
@@ -66,13 +66,11 @@ def answer(book, loop):
     return run.wait(DEADLINE), run.id
 
 
-def test_a_message_that_the_library_remembers_is_not_answered_again(book, server):
+def test_a_memory_that_outlives_the_function_starts_a_try_and_repeats_no_effect(book, server):
     loop = Loop(server, lookup, remembers=True)
     with loop.client:
-        first = answer(book, loop)
-        with pytest.warns(AgentbookWarning, match="own memory already has this message"):
-            assert answer(book, loop) == first
-    assert len(server.asked) == 3
+        assert [answer(book, loop)[1] for _ in range(2)] == ["ask", "ask--try2"]
+    assert loop.refunds == [42]
 
 
 def test_an_edited_read_starts_one_try_although_an_effect_has_followed_it(book, server):

@@ -32,8 +32,8 @@ class Desk:
 
         setup = Setup(journaled_tools([refund]), self.server.url)
 
-        def support(message):
-            answer = None if "early" in message else openai_loop(message, setup)
+        def support(message, history):
+            answer = None if "early" in message else openai_loop(message, setup, history)
             if "hack" in message:
                 self.before_rejection()
                 raise PermissionError("blocked")
@@ -80,14 +80,13 @@ def test_a_stop_leaves_the_rejected_message_out_and_the_queued_one_is_answered(b
     assert_replays(run, desk.agent)
 
 
-def test_the_calls_for_a_rejected_message_are_remembered_and_not_repeated_unasked(book, desk):
+def test_the_calls_for_a_rejected_message_are_not_repeated_unasked(book, desk):
     run = halted(book.start(desk.agent, "hack a refund", run_id="r", conversation=True))
     run.stop()
     assert run.wait() is None
     run.follow_up("Thanks.")
     run.wait()
-    assert "refund(cents=50), which returned: note CN-1" in str(desk.told)
-    assert "hack" not in str(desk.told)
+    assert desk.told == ["Thanks."]
     run.follow_up("Now refund it.")
     (approval,) = run.pending(DEADLINE)
     assert ("may repeat refund(cents=50)" in approval.prompt, desk.paid) == (True, [50])
@@ -105,7 +104,7 @@ def test_a_stop_ends_an_answer_that_is_rejected_meanwhile(book, desk):
     wait_until(lambda: any(record.kind == "commit" for record in run.journal()))
     run.follow_up("Thanks.")
     wait_until(lambda: run.inputs()[-1].state == "done")
-    assert ("CN-1" in str(desk.told), desk.paid) == (True, [50])
+    assert (desk.told, desk.paid) == (["Thanks."], [50])
 
 
 @pytest.mark.rule("continue-without-message")
