@@ -16,7 +16,7 @@ _TYPE = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 _ROW_RESTART = re.compile(r"\A([\w-]+-[0-9a-f]{20})--again(\d+)(?=[.~]|--try|\Z)")
 _LATER_TRY = re.compile(r"(.+)--try([2-9]|[1-9]\d{1,8})")
 
-FORMAT_VERSION = 9
+FORMAT_VERSION = 10
 """The storage format version of books, messages, backups and exported runs."""
 
 OTHER_RUN = "start of another run"

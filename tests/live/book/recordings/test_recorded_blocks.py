@@ -261,14 +261,19 @@ def test_a_stream_that_the_code_leaves_is_replayed_up_to_there(book, provider, f
     assert (first_word("again"), provider.asked) == (live, [])
 
 
-def test_a_follow_up_is_recorded_with_the_history_that_was_added_to_it(book, provider, file):
+def test_a_follow_up_is_recorded_with_its_history(book, provider, file, client):
+    def chat(text, history):
+        history.append({"role": "user", "content": text})
+        history.append(client.chat.completions.create(model="local", messages=history).choices[0].message)
+        return history[-1].content
+
     def talk(first):
         run = book.start(agent, first, conversation=True)
         run.wait()
         run.follow_up("Say it again.")
         return run.wait()
 
-    agent = FunctionAgent(greet)
+    agent = FunctionAgent(chat)
     for name in ("Ada", "Ben"):
         provider.say(Answer("Hi."), Answer(f"Hi, {name}."))
         assert talk(f"I am {name}.") == f"Hi, {name}."

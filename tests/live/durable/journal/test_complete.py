@@ -206,16 +206,16 @@ DAMAGES = {
         "line 2: the large value",
     ),
     "another version": (
-        lambda lines: [lines[0].replace(b'"agentbook":9', b'"agentbook":4'), *lines[1:]],
+        lambda lines: [lines[0].replace(b'"agentbook":10', b'"agentbook":4'), *lines[1:]],
         FormatVersion,
         "version 4, .* Use the version of agentbook that wrote it",
     ),
     "another line": (lambda lines: [*lines, b'{"x":1}\n'], JournalError, "neither"),
     "no object": (lambda lines: [*lines, b"[1]\n"], JournalError, "not a JSON object"),
     "another record version": (
-        lambda lines: [line.replace(b'"record":{"v":9', b'"record":{"v":10') for line in lines],
+        lambda lines: [line.replace(b'"record":{"v":10', b'"record":{"v":11') for line in lines],
         FormatVersion,
-        "version 9",
+        "version 11",
     ),
     "a record without a field": (lambda lines: [line.replace(b'"n":0,', b"") for line in lines], JournalError, "no n"),
 }

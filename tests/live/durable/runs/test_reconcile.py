@@ -216,7 +216,7 @@ async def test_interrupted_end_is_published_and_its_inputs_settled(connection):
 
 
 async def test_unreadable_snapshot_does_not_block_other_runs(connection):
-    for wrong in (b'{"v": 9, "run": "x"}', b'{"v": 99}', b"\xff"):
+    for wrong in (b'{"v": 10, "run": "x"}', b'{"v": 99}', b"\xff"):
         await connection.publish(connection.names.run("broken"), wrong)
         await connection.blobs.put("broken/value", b"x")
         assert await storage.create(connection, a_run(run := f"r{len(wrong)}"))
