@@ -289,7 +289,7 @@ def _html_entry(placed: Placed, pictures: str = "", tables: str = "", panel: str
         text = _wrapped("ab-requested", text) + _html_decision(placed.decision)
     if entry.note:
         kind += " ab-steer"
-        text += f'<div class="ab-delivery">{escape(entry.note)}</div>'
+    text += _wrapped("ab-delivery", escape(entry.note or entry.remark or ""))
     return f'<div class="{kind}">{_speaker(entry.who, _by(entry))}{text}{tables}{pictures}</div>'
 
 
@@ -477,6 +477,8 @@ def _text_entry(entry: Entry) -> Iterator[str]:
             yield from (f"    {line}" for line in text.split("\n"))
             if entry.note:
                 yield f"    ✓ {entry.note}"
+            if entry.remark:
+                yield f"    ({entry.remark})"
 
 
 def _text_call(entry: Entry) -> Iterator[str]:

@@ -45,7 +45,7 @@ class Entry:
         asked: whether an `Ask`, another entry or the card's cell already shows the same text.
         fields: the HTML that replaces the `text` of a typed answer, a message with fields, or an approval.
         attachments: the HTML of the other tables and images in a message or an answer.
-        remark: a sentence below a call's row.
+        remark: a sentence below a call's row, or below a message.
         listings: the name and the text of each argument that is code or has several lines. A sole argument has no name.
         output: what a call with listings has printed, and the text that it has returned.
         changed: what a call has changed in the run's state.

@@ -16,7 +16,7 @@ from support.steered_loops import outline
 import agentbook
 from agentbook import AgentbookWarning, ConfigError, FunctionAgent, RunHalted, journaled, journaled_tools
 from agentbook.views import words
-from agentbook.views.chat import transcript
+from agentbook.views.chat import display, transcript
 from agentbook.views.run_facts import RunFacts
 
 ASK, HALF = "Refund order 42.", "Only half."
@@ -99,8 +99,8 @@ def _asked_after(run, message):
     return approval
 
 
-def _notes(run):
-    return [entry.note for entry in run.chat.entries if "follow-up" in entry.where]
+def _remarks(run):
+    return [entry.remark for entry in run.chat.entries if "follow-up" in entry.where]
 
 
 @pytest.fixture
@@ -131,7 +131,7 @@ def test_the_provider_receives_the_same_requests_as_without_agentbook(desk):
     assert [support(message, history, steers.__next__) for message in (ASK, "hack it", "Thanks.")] == answers
     assert [asked.body for asked in desk.server.asked] == durable * 2
     assert desk.told[-2] == [*STEERED, "Done.", "Thanks."]
-    assert _notes(run) == ["", words.HISTORY_GAPS["unchanged"]]
+    assert _remarks(run) == [None, words.HISTORY_GAPS["unchanged"]]
 
 
 @pytest.mark.rule("a-forgotten-effect-needs-an-approval")
@@ -146,7 +146,9 @@ def test_a_function_that_keeps_no_history_repeats_no_effect_unasked(desk, kind):
     with pytest.warns(AgentbookWarning, match=r"history\[:\] = messages"):
         approval = _asked_after(run, "Make sure that I get my money.")
     assert "may repeat refund(cents=50)" in approval.prompt
-    assert (desk.paid, _notes(run)) == ([50], [words.HISTORY_GAPS["empty"]])
+    assert (desk.paid, _remarks(run)) == ([50], [words.HISTORY_GAPS["empty"]])
+    assert words.HISTORY_GAPS["empty"] in display.render_html(run.chat)
+    assert words.HISTORY_GAPS["empty"] in display.render_text(run.chat)
 
 
 def test_a_function_that_keeps_its_history_needs_no_approval_for_a_further_effect(desk):
@@ -155,7 +157,7 @@ def test_a_function_that_keeps_its_history_needs_no_approval_for_a_further_effec
     run.follow_up("Thanks.")
     run.wait()
     run.follow_up("Pay the other half.")
-    assert (run.wait(), desk.paid, _notes(run)) == ("Done.", [50, 50], ["", ""])
+    assert (run.wait(), desk.paid, _remarks(run)) == ("Done.", [50, 50], [None, None])
 
 
 def test_a_stopped_answer_leaves_the_history_as_it_was(desk):
@@ -168,7 +170,7 @@ def test_a_stopped_answer_leaves_the_history_as_it_was(desk):
     approval = _asked_after(run, "Try again.")
     assert desk.told[3] == ["Try again."]
     assert "may repeat refund(cents=50)" in approval.prompt
-    assert _notes(run) == [words.HISTORY_GAPS["stopped"]]
+    assert _remarks(run) == [words.HISTORY_GAPS["stopped"]]
 
 
 def test_a_failed_answer_resumes_with_its_history_and_each_steer_at_its_place(desk):
