@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from enum import Enum, Flag
 from functools import cached_property, lru_cache, partial
 from importlib import import_module
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import pydantic  # `pydantic.X` attributes are loaded lazily
 from pydantic import BaseModel, JsonValue, TypeAdapter
@@ -181,6 +181,9 @@ def _dataclass_from_stored(stored: Fields, read: Reader) -> object:
 
 def _model_to_stored(value: BaseModel, part: Part) -> Fields:
     cls = type(value)
+    generic = cls.__pydantic_generic_metadata__
+    if generic["origin"] and all(isinstance(argument, TypeVar) for argument in generic["args"]):
+        cls = generic["origin"]  # `Reply[T]` says no more than `Reply`
     name = class_name(cls)
     # Run a custom serializer first, so that its error is the one reported.
     dumped = cast(JsonValue, value.model_dump(mode="json")) if has_serialiser(cls) else None

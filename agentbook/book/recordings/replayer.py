@@ -181,7 +181,12 @@ class _Comparison:
 
 
 def _state_after(fold: Fold, commit: Commit) -> bytes:
-    return codec.canonical(codec.with_current_names(fold.state_after(commit)))
+    state = codec.with_current_names(fold.state_after(commit))
+    match state:
+        case {"history": {"own_list": _, **rest}}:  # a library's messages have random ids. The next requests count
+            return codec.canonical({**state, "history": rest})
+        case _:
+            return codec.canonical(state)
 
 
 def _turns(records: list[Record]) -> Iterator[_RecordedTurn]:

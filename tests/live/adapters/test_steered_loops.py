@@ -3,6 +3,7 @@
 import asyncio
 import json
 import threading
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import openai
@@ -11,10 +12,13 @@ from providers.script import Answer, Call, Refusal
 from providers.server import ModelServer
 from support.deadlines import DEADLINE
 from support.library_loops import Setup, openai_loop
+from support.processes import wait_until
 from support.steered_loops import outline
 
 import agentbook
 from agentbook import AgentbookWarning, ConfigError, FunctionAgent, RunHalted, journaled, journaled_tools
+from agentbook.adapters.any_library import matching
+from agentbook.testing import assert_replays
 from agentbook.views import words
 from agentbook.views.chat import display, transcript
 from agentbook.views.run_facts import RunFacts
@@ -173,6 +177,63 @@ def test_a_stopped_answer_leaves_the_history_as_it_was(desk):
     assert _remarks(run) == [words.HISTORY_GAPS["stopped"]]
 
 
+def test_a_steer_that_is_queued_before_a_stop_is_answered_next(desk):
+    desk.may_answer.clear()
+    run = desk.start(desk.support)
+    assert desk.is_answering.wait(DEADLINE)
+    run.steer("Thanks.")
+    run.stop()
+    wait_until(lambda: any(record.kind == "commit" for record in run.journal()))
+    desk.may_answer.set()
+    assert (run.wait(), desk.told[3:]) == ("Done.", [["Thanks."]])
+
+
+def test_a_replay_test_ignores_random_ids_in_the_history(desk):
+    def support(message, history):
+        history.append(uuid.uuid4().hex)
+        return desk.judge(message)
+
+    run = desk.start(support)
+    run.wait()
+    assert_replays(run, FunctionAgent(support))
+
+
+def test_a_parsed_reply_can_be_kept_in_the_history(desk):
+    def support(message, history):
+        history.append(_user(message))
+        with desk.setup.client(openai.OpenAI) as client:
+            history.append(client.chat.completions.parse(model="gpt-5", messages=history).choices[0].message)
+        return history[-1].content
+
+    run = desk.start(support)
+    run.wait()
+    run.follow_up("Thanks.")
+    assert (run.wait(), desk.told[-1]) == ("OK", [ASK, "OK", "Thanks."])
+
+
+@pytest.mark.rule("a-missed-steer-is-reported")
+def test_an_effect_needs_an_approval_if_the_loop_no_longer_reaches_its_steer(desk, monkeypatch):
+    def support(message):
+        if is_edited:
+            return desk.loop([_user(message)], steers=list)
+        desk.judge(message)
+        desk.book.get("r").steer(HALF)
+        raise ValueError(agentbook.steers())
+
+    monkeypatch.setattr(matching, "CATCH_UP_SECONDS", 0)
+    desk.steers.clear()
+    is_edited = False
+    run = desk.start(support)
+    with pytest.raises(RunHalted, match=HALF):
+        run.wait()
+    is_edited = True
+    run.resume()
+    (approval,) = run.pending(DEADLINE)
+    assert (HALF in approval.prompt, desk.paid) == (True, [])
+    with pytest.warns(AgentbookWarning, match=f"{HALF}.*send it again"):
+        assert (run.approve(approval.subject), run.wait())[1] == "Done."
+
+
 def test_a_failed_answer_resumes_with_its_history_and_each_steer_at_its_place(desk):
     desk.endings.append(Refusal(400))
     run = desk.start(desk.support)
@@ -277,10 +338,12 @@ def test_an_async_caller_gets_steers_on_the_loop_that_records_them(desk):
     @agentbook.workflow()
     async def support(run, _):
         async with journaled():
+            await asyncio.to_thread(lambda: desk.book.get("r").steer("Early."))
+            assert await agentbook.asteers() == []  # the block has no prompt yet, and so no identity
             await asyncio.to_thread(desk.loop, [_user(ASK)], list)
             return await agentbook.asteers()
 
-    assert desk.book.start(support, None, run_id="r").wait() == [HALF]
+    assert desk.book.start(support, None, run_id="r").wait() == ["Early.", HALF]
 
 
 def test_only_a_block_has_steers_and_asking_for_them_is_no_model_request(desk):
