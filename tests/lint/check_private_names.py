@@ -24,9 +24,7 @@ NOT_OF_OUR_CLASSES = {
     "threading": {"_register_atexit"},
     "aiohttp": {"_headers", "_middlewares", "_raw_headers"},
     "requests": {"_content_consumed"},
-    "agent libraries": {"_async_fn", "_fn", "_func_with_validate", "_invoke_tool_impl", "_memory_storage"},
-    "the contexts of Google ADK, LangGraph and deepagents": {"_data", "_get_session_id", "_invocation_context"},
-    "the wrapper of a library's tool, which is a function": {"_journaled"},
+    "the wrapper of a library's tool": {"_journaled"},
 }
 ALLOWED = {name for names in NOT_OF_OUR_CLASSES.values() for name in names}
 

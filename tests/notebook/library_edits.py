@@ -228,14 +228,20 @@ def agent(prompt, model, stream):
     return "".join(part.text for part in last.content.parts)
 """
 
-AGENTS["deepagents"] = """
+DEEP_FILES = """
 from deepagents import create_deep_agent
+from deepagents.middleware import FilesystemMiddleware
+files = FilesystemMiddleware()
+files.tools = journaled_tools(files.tools)
+"""
+
+AGENTS["deepagents"] = f"""{DEEP_FILES}
 from langchain_anthropic import ChatAnthropic
 tools = wrapped()
 
 def agent(prompt, model, stream):
-    state = create_deep_agent(ChatAnthropic(model=model, streaming=stream), tools).invoke({"messages": prompt})
-    return state["messages"][-1].text
+    graph = create_deep_agent(ChatAnthropic(model=model, streaming=stream), tools, middleware=[files])
+    return graph.invoke(dict(messages=prompt))["messages"][-1].text
 """
 
 AGENTS["crewai"] = """
@@ -478,12 +484,11 @@ def ask(message):
     return state_after(message)["messages"][-1].text
 """
 
-GLOBAL_AGENTS["deepagents"] = """
-from deepagents import create_deep_agent
-graph = create_deep_agent("anthropic:gpt-4o", wrapped(), system_prompt="Use tone-kind.")
+GLOBAL_AGENTS["deepagents"] = f"""{DEEP_FILES}
+graph = create_deep_agent("anthropic:gpt-4o", wrapped(), system_prompt="Use tone-kind.", middleware=[files])
 
 def ask(message):
-    return graph.invoke({"messages": message})["messages"][-1].text
+    return graph.invoke(dict(messages=message))["messages"][-1].text
 """
 
 GLOBAL_AGENTS["openai-agents"] = """

@@ -25,6 +25,8 @@ import openai
 from providers import hosts
 from providers.server import KEY
 
+from agentbook import journaled_tools
+
 WITH_LIBRARIES = bool(os.environ.get("AGENTBOOK_LIBRARIES"))
 
 SLOW_IMPORTS = (
@@ -224,9 +226,13 @@ async def adk_loop(prompt, setup):
 def deepagents_loop(prompt, setup):
     """`create_deep_agent`, synchronous, with its built-in tools on offer."""
     from deepagents import create_deep_agent
+    from deepagents.middleware import FilesystemMiddleware
 
+    files = FilesystemMiddleware()
+    files.tools = journaled_tools(files.tools)
     model = ChatAnthropic(model=setup.model, base_url=setup.url, api_key=KEY, streaming=setup.stream)
-    return str(create_deep_agent(model, setup.tools).invoke({"messages": prompt})["messages"][-1].text)
+    agent = create_deep_agent(model, setup.tools, middleware=[files])
+    return str(agent.invoke({"messages": prompt})["messages"][-1].text)
 
 
 def _tell_error(_, error):

@@ -80,7 +80,23 @@ def wrapping(names: Collection[str]) -> str:
         advice.append("Wrap them before you give them to the agent:" + _indented([*imports, *lines]))
     if left:
         advice.append(f"If your code gives {left} to the agent, pass them through journaled_tools there.")
+    if "read_file" in left and "deepagents" in sys.modules:
+        advice.append(_wrapping_file_tools())
     return "\n".join(advice)
+
+
+def _wrapping_file_tools() -> str:
+    imports, callee = _public("journaled_tools")
+    lines = [
+        "from deepagents.middleware import FilesystemMiddleware",
+        "files = FilesystemMiddleware(backend=backend)  # without an argument, if the agent has no backend=",
+        f"files.tools = {callee}(files.tools, read_only=['ls', 'read_file', 'glob', 'grep'])",
+    ]
+    return (
+        f"The file and shell tools of deepagents belong to a middleware. Wrap them there:{_indented(imports + lines)}\n"
+        "Pass middleware=[files] to create_deep_agent and to each of your subagents. Move any permissions= from "
+        "create_deep_agent to FilesystemMiddleware."
+    )
 
 
 def about_rejected(messages: Sequence[Mapping[str, Any]], journaled: Collection[str]) -> str | None:

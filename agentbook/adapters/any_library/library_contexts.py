@@ -1,6 +1,7 @@
 """Where each library keeps the state that a tool may change (internals/any-library.md, Contexts).
 
 The rest of a library's context, such as its usage and its callbacks, changes all the time, and is not watched.
+Only the public names of these libraries are used.
 """
 
 # pyright: basic, reportPrivateUsage=true
@@ -10,18 +11,25 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import sys
-from collections import Counter
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Coroutine, Mapping
 from functools import partial
 from importlib import import_module
 from typing import Any
-from urllib.parse import unquote
 
+from agentbook import Tool
 from agentbook.adapters.api import ContextStore
 
 _CONTEXT_PACKAGES = ("agents", "google.adk", "langchain", "langchain_core", "langgraph", "workflows")
 """The last is LlamaIndex's."""
+
+_NAMED_TOOLS = (
+    "agents.tool.FunctionTool",
+    "anthropic.lib.tools.BetaAsyncFunctionTool",
+    "anthropic.lib.tools.BetaFunctionTool",
+    "google.adk.tools.base_tool.BaseTool",
+    "langchain_core.tools.BaseTool",
+    "smolagents.Tool",
+)
 
 _ADK_SUSPENSIONS = ("requested_tool_confirmations", "requested_auth_configs")
 
@@ -31,16 +39,27 @@ def classes_of(value: object) -> list[str]:
     return [f"{kind.__module__.partition('.')[0]}.{kind.__name__}" for kind in type(value).__mro__]
 
 
+def is_instance(value: object, path: str) -> bool:
+    """Return True if a value has the class ``module.Class``, or a subclass. This imports no library."""
+    module, _, name = path.rpartition(".")
+    kind = getattr(sys.modules.get(module), name, None)
+    return isinstance(kind, type) and kind in type(value).__mro__
+
+
+def is_function(value: object) -> bool:
+    """Return True for a function or a method. `inspect.isroutine` would accept any object that has ``__get__``."""
+    return inspect.isfunction(value) or inspect.ismethod(value)
+
+
 def name_of_tool(tool: Any) -> str | None:
-    """Return the name under which the model sees a tool of any library. Return None for any other value."""
-    classes = classes_of(tool)
-    if "llama_index.BaseTool" in classes:
+    """Return the name under which the model sees a function or a tool of a known library, or else None."""
+    if is_instance(tool, "llama_index.core.tools.AsyncBaseTool"):
         return tool.metadata.get_name()
-    if "crewai.BaseTool" in classes:
+    if is_instance(tool, "crewai.tools.BaseTool"):
         return import_module("crewai.utilities.string_utils").sanitize_tool_name(tool.name)
-    if inspect.isroutine(tool):
-        return getattr(tool, "name", None) or tool.__name__
-    return getattr(tool, "name", None) if any(kind.endswith("Tool") for kind in classes) else None
+    if isinstance(tool, Tool) or any(is_instance(tool, path) for path in _NAMED_TOOLS):
+        return tool.name
+    return tool.__name__ if is_function(tool) else None
 
 
 def is_injected(value: object) -> bool:
@@ -72,50 +91,59 @@ def roots_of(arguments: Mapping[str, Any]) -> dict[str, object]:
 
 def _graph_roots() -> dict[str, object]:
     """Return what any code in a node of LangGraph can reach without an argument."""
-    if "langgraph.config" not in sys.modules:
+    if "langgraph.runtime" not in sys.modules:
         return {}
     try:
-        configurable = sys.modules["langgraph.config"].get_config().get("configurable", {})
-    except RuntimeError:  # outside of a graph
+        runtime = sys.modules["langgraph.runtime"].get_runtime()
+    except (KeyError, RuntimeError):  # outside of a graph
         return {}
-    runtime = configurable.get("__pregel_runtime")
-    roots: dict[str, object] = {"context": getattr(runtime, "context", None)}
-    send: Any = configurable.get("__pregel_send")
-    if hasattr(send, "__self__"):  # the state backend of deepagents adds its files to the writes of the node
-        roots["writes"] = ContextStore(partial(_by_channel, send.__self__), lambda key, value: send([(key[0], value)]))
-    store: Any = getattr(runtime, "store", None)
+    if runtime is None:
+        return {}
+    roots: dict[str, object] = {"context": runtime.context}
+    store = runtime.store
     if "langgraph.InMemoryStore" in classes_of(store):  # any other store keeps its items
         roots["store"] = ContextStore(partial(_items_in, store), lambda key, value: store.put(*key, value))
+    if "deepagents.backends" in sys.modules:
+        roots["files"] = _files_in(sys.modules["deepagents.backends"].StateBackend())
     return roots
 
 
-def _by_channel(writes: Any) -> dict[object, object]:
-    counts = Counter[str]()
-    values = {}
-    for channel, value in list(writes):
-        if not channel.startswith("__"):
-            values[channel, counts[channel]] = value
-            counts[channel] += 1
-    return values
-
-
 def _items_in(store: Any) -> dict[object, object]:
-    namespaces = list(store._data.items())
-    return {(namespace, key): item.value for namespace, items in namespaces for key, item in list(items.items())}
+    return {(item.namespace, item.key): item.value for item in store.search((), limit=sys.maxsize)}
+
+
+def _files_in(backend: Any) -> ContextStore:
+    """Return the files that deepagents keeps in a graph's state. In a graph without them, this store is unreadable."""
+
+    def read() -> dict[str, object]:
+        files = backend.download_files([match["path"] for match in backend.glob("{*,.*}").matches])
+        # As strings, because secrets are not found in bytes.
+        return {file.path: file.content.decode(errors="surrogateescape") for file in files}
+
+    return ContextStore(read, lambda path, text: backend.upload_files([(path, text.encode(errors="surrogateescape"))]))
 
 
 def _llama_index_roots(context: Any) -> dict[str, object]:
-    try:
-        storage = context.store._memory_storage
-    except (AttributeError, RuntimeError):  # only a store in memory loses its state
+    store = context.store
+    if "workflows.InMemoryStateStore" not in classes_of(store):  # any other store keeps its state
         return {}
 
     def read() -> dict[str, object]:
-        state = storage.load_sync().data  # each write replaces it with a copy
-        entries = vars(state) | getattr(state, "_data", {})
-        return {key: value for key, value in entries.items() if key != "memory"}  # the agent's own history
+        state = _at_once(store.get_state())
+        entries = state.items() if "workflows.DictState" in classes_of(state) else state
+        return {key: value for key, value in entries if key != "memory"}  # the agent's own history
 
-    return {"store": ContextStore(read, lambda key, value: setattr(storage.load_sync().data, key, value))}
+    return {"store": ContextStore(read, lambda key, value: _at_once(store.set(key, value)))}
+
+
+def _at_once(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Return the result of an async method of a store in memory, which has nothing to wait for."""
+    try:
+        coroutine.send(None)
+    except StopIteration as stop:
+        return stop.value
+    coroutine.close()
+    raise BlockingIOError("Another task has locked the store.")
 
 
 def _adk_roots(context: Any) -> dict[str, object]:
@@ -130,44 +158,34 @@ def _adk_roots(context: Any) -> dict[str, object]:
         return {name: value for name, value in vars(context.actions).items() if name not in others}
 
     roots: dict[str, object] = {"state": dataclasses.replace(state, assigned=lambda: context.actions.state_delta)}
-    with suppress(AttributeError):
-        roots["artifacts"] = _adk_artifacts(context)
+    roots["artifacts"] = _adk_artifacts(context)
     roots["actions"] = ContextStore(read_actions, partial(setattr, context.actions))
     return roots
 
 
 def _adk_artifacts(context: Any) -> ContextStore:
-    owner = context
-    while hasattr(owner._invocation_context.artifact_service, "tool_context"):  # within an `AgentTool`
-        owner = owner._invocation_context.artifact_service.tool_context
-    service = owner._invocation_context.artifact_service
-    session = owner.session
+    service = context.get_invocation_context().artifact_service if hasattr(context, "get_invocation_context") else None
+    session = context.session
 
     def read_sessions() -> dict[str, object]:
-        return {name: session.id for name in context.actions.artifact_delta if not name.startswith("user:")}
+        return dict.fromkeys(context.actions.artifact_delta, session.id)
 
     def check_session(name: str, saved_in: str) -> None:
         if saved_in != session.id:
             raise FileNotFoundError(name)
 
-    if "google.InMemoryArtifactService" not in classes_of(service):  # it still has them, but only for their session
+    if "google.InMemoryArtifactService" not in classes_of(service):  # at best, it has them for their own session
         return ContextStore(read_sessions, check_session)
 
     def read() -> dict[object, object]:
+        owner = {"app_name": session.app_name, "user_id": session.user_id, "session_id": session.id}
         parts = {}
-        for path, versions in list(service.artifacts.items()):
-            app, user, scope, name = path.split("/", 3)
-            if (unquote(app), unquote(user)) == (session.app_name, session.user_id) and (
-                unquote(scope) == session.id or name.startswith("user:")
-            ):
-                parts |= {(name, version): entry.data for version, entry in enumerate(versions)}
+        for name in _at_once(context.list_artifacts()):
+            for version in _at_once(service.list_versions(**owner, filename=name)):
+                parts[name, version] = _at_once(context.load_artifact(name, version))
         return parts
 
-    def save(key: tuple[str, int], part: object) -> None:
-        with suppress(StopIteration):
-            context.save_artifact(key[0], part).send(None)  # in memory, this coroutine never waits
-
-    return ContextStore(read, save)
+    return ContextStore(read, lambda key, part: _at_once(context.save_artifact(key[0], part)))
 
 
 def asks_to_suspend(arguments: Mapping[str, Any]) -> bool:

@@ -4,12 +4,14 @@ Run with `make soak NAME=libraries`.
 """
 
 import asyncio
+import gc
 import json
 from contextlib import closing
 
 import pytest
-from deepagents import create_deep_agent
+from deepagents import FilesystemPermission, create_deep_agent
 from deepagents.backends import CompositeBackend, FilesystemBackend, LocalShellBackend, StateBackend, StoreBackend
+from deepagents.middleware import FilesystemMiddleware
 from deepagents.middleware.summarization import SummarizationMiddleware
 from google.adk.agents import BaseAgent, LlmAgent, LoopAgent, ParallelAgent, SequentialAgent
 from google.adk.artifacts import FileArtifactService, InMemoryArtifactService
@@ -27,7 +29,7 @@ from providers.server import ModelServer
 from pydantic import BaseModel
 from support.library_shop import Crash, calls
 
-from agentbook import AgentbookWarning, journaled, journaled_tools
+from agentbook import AgentbookWarning, ConfigError, journaled, journaled_tools
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*EXPERIMENTAL")
 
@@ -176,6 +178,14 @@ def test_an_adk_artifact_that_is_stored_under_another_session_is_reported(replie
         run_adk(reporting_agent(), artifacts=FileArtifactService(tmp_path))
 
 
+def test_an_adk_artifact_of_an_agent_that_is_a_tool_is_reported(replies):
+    manager = LlmAgent(name="manager", model=GEMINI, tools=[AgentTool(reporting_agent())])
+    replies += [calls(("clerk", {"request": "Report."})), calls(("report", {})), DONE, DONE]
+    run_adk(manager)
+    with pytest.warns(AgentbookWarning, match=r"Tool report changed artifacts\['a.png'\]"):
+        run_adk(manager)
+
+
 def test_an_adk_tool_that_asks_for_a_confirmation_is_called_again(replies):
     paid = []
 
@@ -203,12 +213,47 @@ def test_an_adk_tool_that_asks_for_a_confirmation_is_called_again(replies):
 
 WRITE = calls(("write_file", {"file_path": "/notes.md", "content": "tea"}))
 READ = calls(("read_file", {"file_path": "/notes.md"}))
+FILE_TOOLS = ["ls", "read_file", "write_file", "edit_file", "delete", "glob", "grep"]
 
 
-def run_deep(prompt="Tea.", *, is_async=False, **options):
-    agent = create_deep_agent(ChatAnthropic(model="claude-sonnet-4-6"), **options)
-    with journaled("r"):
+def wrapped_files(backend=None, **options):
+    files = FilesystemMiddleware(backend=backend, **options)
+    files.tools = journaled_tools(files.tools, read_only=["ls", "read_file", "glob", "grep"])
+    return files
+
+
+def run_deep(prompt="Tea.", *, is_async=False, backend=None, middleware=None, ignore_tools=(), **options):
+    middleware = [wrapped_files(backend)] if middleware is None else middleware
+    agent = create_deep_agent(ChatAnthropic(model="m"), backend=backend, middleware=middleware, **options)
+    with journaled("r", ignore_tools=ignore_tools):
         return asyncio.run(agent.ainvoke({"messages": prompt})) if is_async else agent.invoke({"messages": prompt})
+
+
+@pytest.mark.parametrize("on_disk", [False, True])
+def test_the_file_tools_of_deepagents_are_refused_with_code_that_wraps_them(replies, tmp_path, on_disk):
+    gc.collect()  # the wrappers of other tests have the same names
+    backend = FilesystemBackend(tmp_path, virtual_mode=True) if on_disk else StateBackend()
+    with pytest.raises(ConfigError, match="not journaled") as refusal:
+        run_deep(backend=backend, middleware=[])
+    lines = [line.strip() for line in str(refusal.value).splitlines() if line.startswith("    ")]
+    variables = {"backend": backend}
+    exec("\n".join(line for line in lines if "ignore_tools" not in line), variables)
+
+    replies += [WRITE, READ, DONE]
+    for _ in range(2):
+        state = run_deep(backend=backend, middleware=[variables["files"]])
+        assert "tea" in state["messages"][-2].text
+        assert ("/notes.md" in state.get("files", {})) is not on_disk
+
+
+def test_a_subagent_of_deepagents_keeps_the_permissions_of_its_wrapped_middleware(book, replies, tmp_path):
+    backend = FilesystemBackend(tmp_path, virtual_mode=True)
+    files = wrapped_files(backend, permissions=[FilesystemPermission(["write"], ["/notes.md"], "deny")])
+    clerk = {"name": "clerk", "description": "Takes notes.", "system_prompt": "Write.", "middleware": [files]}
+    replies += [calls(("task", {"description": "Take notes.", "subagent_type": "clerk"})), WRITE, DONE, DONE]
+    run_deep(backend=backend, middleware=[files], subagents=[clerk])
+    assert "denied" in str(book.get("r").calls().find("write_file").output)
+    assert not (tmp_path / "notes.md").exists()
 
 
 def test_deepagents_builds_its_plan_and_the_files_in_its_state_again(book, replies):
@@ -216,7 +261,7 @@ def test_deepagents_builds_its_plan_and_the_files_in_its_state_again(book, repli
     task = calls(("task", {"description": "Take notes.", "subagent_type": "general-purpose"}))
     replies += [calls(("write_todos", {"todos": todos})), task, WRITE, DONE, READ, DONE]
     for _ in range(2):
-        state = run_deep(middleware=[TodoListMiddleware()])
+        state = run_deep(middleware=[TodoListMiddleware()], ignore_tools=FILE_TOOLS)
         assert (state["todos"], state["files"]["/notes.md"]["content"]) == (todos, "tea")
     assert [call for call in book.get("r").calls() if call.kind == "tool"] == []
 
@@ -256,20 +301,28 @@ def test_deepagents_gets_back_the_files_that_a_mixed_backend_had_in_memory(repli
         "/disk/": FilesystemBackend(tmp_path, virtual_mode=True),
         "/memory/": StoreBackend(namespace=lambda _: ("ada",)),
     }
-    replies += [WRITE, memory, DONE]
+    hidden = calls(("write_file", {"file_path": "/.drafts/.plan", "content": "thé"}))
+    replies += [WRITE, hidden, memory, DONE]
     for _ in range(2):
         store = InMemoryStore()
         state = run_deep(backend=CompositeBackend(StateBackend(), routes), store=store)
         assert state["files"]["/notes.md"]["content"] == "tea"
+        assert state["files"]["/.drafts/.plan"]["content"] == "thé"
         assert "likes tea" in json.dumps(store.get(("ada",), "/ada.md").value)
 
 
-def test_the_requests_after_a_summary_of_deepagents_are_replayed(replies):
-    def middleware():
-        model = ChatAnthropic(model="claude-haiku-4-5")
-        return [SummarizationMiddleware(model, backend=StateBackend(), trigger=("messages", 5), keep=("messages", 2))]
+def test_a_file_that_deepagents_has_deleted_from_its_state_is_reported(replies):
+    replies += [WRITE, calls(("delete", {"file_path": "/notes.md"})), DONE]
+    run_deep()
+    with pytest.warns(AgentbookWarning, match=r"Tool delete changed files\['/notes.md'\]"):
+        run_deep()
 
-    replies += [WRITE, READ, Answer("The user wants tea."), DONE]
-    first, replay = (run_deep(middleware=middleware()) for _ in range(2))
-    assert len(first["files"]) == 2
-    assert first["files"].keys() == replay["files"].keys()
+
+def test_the_requests_after_a_summary_of_deepagents_are_sent_again(replies):
+    def middleware():
+        limits = {"trigger": ("messages", 5), "keep": ("messages", 2)}
+        return [wrapped_files(), SummarizationMiddleware(ChatAnthropic(model="m"), backend=StateBackend(), **limits)]
+
+    replies += [WRITE, READ, Answer("The user wants tea."), DONE, Answer("Done again.")]
+    run_deep(middleware=middleware())
+    assert run_deep(middleware=middleware())["messages"][-1].text == "Done again."

@@ -5,9 +5,12 @@ Run with `make soak NAME=library-edits`.
 
 import asyncio
 from contextlib import closing
+from datetime import datetime
 from types import SimpleNamespace
 
 import agents
+import anthropic
+import openai
 import pytest
 import smolagents
 from langchain.agents import AgentState, create_agent
@@ -28,9 +31,10 @@ from providers.server import ModelServer
 from pydantic import BaseModel
 from support.library_shop import calls
 
-from agentbook import AgentbookWarning, journaled, journaled_tools
+from agentbook import AgentbookWarning, ConfigError, journaled, journaled_tools
 
 RESERVE = calls(("reserve", {"seat": "12A"}))
+WITHOUT_A_MODEL = pytest.mark.filterwarnings("ignore:.*before any model request")
 
 
 class Seat(BaseModel):
@@ -87,6 +91,81 @@ def test_the_agents_sdk_hands_off_to_an_agent_whose_tool_is_an_agent(replies):
     replies += [Answer("Done."), Answer('{"row": 12}')]
     assert in_block(work) == (12, ["12A"])
     assert in_block(work) == (12, ["12A"])
+
+
+def run_sdk(tools):
+    """Return the results that the model of an agent with these tools has received."""
+    provider = agents.OpenAIProvider(openai_client=openai.AsyncOpenAI())  # the shared client belongs to a closed loop
+    config = agents.RunConfig(tracing_disabled=True, model_provider=provider)
+    result = in_block(lambda: agents.Runner.run(agents.Agent("clerk", tools=tools), "A seat.", run_config=config))
+    return [item.output for item in result.new_items if item.type == "tool_call_output_item"]
+
+
+def test_the_journal_sees_a_timeout_before_the_agents_sdk_and_the_tools_handler_sees_other_errors(replies):
+    @agents.function_tool(failure_error_function=lambda _, error: f"Sorry: {error}")
+    def reserve(seat: str) -> str:
+        raise ValueError("taken") if seat == "1A" else TimeoutError
+
+    replies += [calls(("reserve", {"seat": "1A"})), RESERVE, Answer("Done.")]
+    taken, timed_out = run_sdk(wrapped_twice(reserve))
+    assert taken == "Sorry: taken"
+    assert timed_out.startswith("Outcome unknown")
+
+
+def test_calls_of_the_agents_sdk_are_found_by_their_ids_although_it_converts_their_arguments(book, replies):
+    class Reserve:
+        async def __call__(self, at: datetime) -> int:
+            return at.hour
+
+    replies += [calls(("reserve", {"at": "2026-05-01 09:00"}), ("reserve", {"at": "2026-05-01 10:00"})), Answer("Ok.")]
+    assert run_sdk(wrapped_twice(agents.function_tool(Reserve(), name_override="reserve"))) == [9, 10]
+    assert [call.step for call in book.get("r").calls() if call.kind == "tool"] == ["reserve-1.1", "reserve-1.2"]
+
+
+def test_an_unsafe_tool_whose_errors_only_the_agents_sdk_sees_is_refused(replies):
+    async def invoke(context, arguments):
+        raise TimeoutError
+
+    inner = agents.Agent("seating").as_tool("ask", "Seats.")
+    with pytest.raises(ConfigError, match="turns its errors into results"):
+        journaled_tools([inner])
+    own = agents.FunctionTool("reserve", "Reserve.", {"type": "object", "properties": {}}, invoke)
+    replies += [calls(("ask", {"input": "?"})), Answer("12A"), calls(("reserve", {})), Answer("Done.")]
+    answer, timed_out = run_sdk([*journaled_tools([inner], safe=["ask"]), *wrapped_twice(own)])
+    assert answer == "12A"
+    assert timed_out.startswith("Outcome unknown")
+
+
+@WITHOUT_A_MODEL
+def test_a_tool_of_anthropic_keeps_its_definition_and_its_validation(book):
+    rows = []
+
+    @anthropic.beta_tool(name="reserve", strict=True, cache_control={"type": "ephemeral"})
+    def take(row: int) -> str:
+        """Reserve a row."""
+        rows.append(row)
+        return "reserved"
+
+    [wrapped] = wrapped_twice(take)
+    assert wrapped.to_dict() == take.to_dict()
+    assert [in_block(lambda: wrapped.call({"row": "12"})) for _ in range(2)] == ["reserved", "reserved"]
+    assert rows == [12]
+
+
+@WITHOUT_A_MODEL
+def test_a_tool_of_llama_index_keeps_its_callback_and_its_preset_argument_is_not_recorded(book):
+    seats = []
+
+    def reserve(seat: str, account: str) -> str:
+        seats.append(seat)
+        return "reserved"
+
+    [wrapped] = wrapped_twice(
+        FunctionTool.from_defaults(reserve, callback=str.upper, partial_params={"account": "ada"})
+    )
+    assert [in_block(lambda: wrapped(seat="12A")).content for _ in range(2)] == ["RESERVED", "RESERVED"]
+    assert seats == ["12A"]
+    assert "ada" not in repr(book.get("r").calls().find("reserve").output)
 
 
 def test_langchain_has_an_output_schema_beside_a_tool_with_a_context(replies):

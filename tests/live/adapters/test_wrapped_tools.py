@@ -17,6 +17,7 @@ from support.library_shop import calls
 from support.processes import wait_until
 
 from agentbook import AgentbookWarning, ConfigError, FunctionAgent, journaled, journaled_tools, tool
+from agentbook.adapters.any_library.advice import wrapping
 
 NOTE = 'A reviewer changed these arguments before the call: {"cents": 5}'
 CELL = "def post(to: str):\n    mails.append(to)"
@@ -145,3 +146,28 @@ def test_a_wrapper_that_has_asked_for_the_approval_may_call_the_declared_tool(bo
         wait_until(book.pending)
         book.get("r").approve(book.pending()[0].subject)
         assert paid.result(DEADLINE) == 9
+
+
+class FunctionTool:
+    """A tool of an unknown library. With `__get__`, `inspect.isroutine` takes it for a method."""
+
+    __module__ = "google.other"
+    name = "refund"
+
+    def __call__(self): ...
+
+    def __get__(self, instance, owner=None): ...
+
+
+@pytest.mark.rule("unknown-tools-are-refused")
+def test_an_unknown_callable_is_refused_and_no_advice_says_to_wrap_it(monkeypatch):
+    def refund(): ...
+
+    def streaming():
+        yield
+
+    for unknown in (FunctionTool(), FunctionTool, functools.partial(refund), functools.cache(refund), len, streaming):
+        with pytest.raises(ConfigError, match="wrap the function without its decorator"):
+            journaled_tools([unknown])
+    monkeypatch.setattr(sys.modules["__main__"], "unknown", FunctionTool(), raising=False)
+    assert "[unknown]" not in wrapping(["refund"])
