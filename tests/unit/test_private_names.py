@@ -1,17 +1,17 @@
-"""The private names of nats-py, asyncio, ipykernel and IPython that the package uses, and why it needs each.
+"""The private names of other libraries and of the standard library that the package uses, and why it needs each.
 
-A library may rename these in any release. The tests fail if a listed name is missing from the installed version, or
-if the package uses a name that is not listed. IPython's documented hooks, such as `_repr_html_`, are not private.
+A library may rename these in any release. The tests fail if the package uses a name that is not listed, or no longer
+uses a listed one. Names that also end with an underscore, such as `_repr_html_`, are documented hooks.
 """
 
 from __future__ import annotations
 
 import ast
 import asyncio
-from collections.abc import Callable
+import re
+from collections import Counter
 from functools import cache
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 from support.deadlines import NEVER
@@ -56,142 +56,232 @@ IPYTHON = {
     "Kernel._parent_ident": "addresses an input request to the cell's front end; `raw_input` would block the loop",
 }
 
-
-def nats_py_objects() -> dict[str, object]:
-    from nats.aio.client import Client
-    from nats.aio.subscription import Subscription
-    from nats.aio.transport import TcpTransport
-
-    return {"Client": Client(), "Subscription": Subscription(None), "TcpTransport": TcpTransport()}
-
-
-def asyncio_objects() -> dict[str, object]:
-    async def create() -> dict[str, object]:
-        loop = asyncio.get_running_loop()
-        instances = (
-            asyncio.current_task(),
-            asyncio.Event(),
-            asyncio.Lock(),
-            asyncio.Queue(),
-            asyncio.Semaphore(),
-            asyncio.StreamReader(),
-            asyncio.TaskGroup(),
-            asyncio.timeout(None),
-            loop.call_later(0, bool),
-        )
-        return {"asyncio": asyncio, "EventLoop": loop, **{type(instance).__name__: instance for instance in instances}}
-
-    return asyncio.run(create())
-
-
-def ipython_objects() -> dict[str, object]:
-    from ipykernel.ipkernel import IPythonKernel
-    from ipykernel.kernelbase import Kernel
-    from ipykernel.zmqshell import ZMQInteractiveShell
-
-    # An instance of the last two would become the shell of the whole test process.
-    return {"Kernel": Kernel(), "IPythonKernel": IPythonKernel, "ZMQInteractiveShell": ZMQInteractiveShell}
-
-
-class Library(NamedTuple):
-    """The private names of one library.
-
-    Attributes:
-        listed: the reason for each name in use, by ``Owner._name``.
-        objects: returns the owners. They are instances, because most names are set in `__init__`.
-        bases: how the names of the library's classes start where the package subclasses them.
-        has_common_names: True to ignore a name in a module that defines it too, such as `_loop` or `_run`.
-    """
-
-    listed: dict[str, str]
-    objects: Callable[[], dict[str, object]]
-    bases: tuple[str, ...]
-    has_common_names: bool = False
-
-
-LIBRARIES = {
-    "nats-py": Library(NATS_PY, cache(nats_py_objects), ("Client",)),
-    "asyncio": Library(ASYNCIO, cache(asyncio_objects), ("asyncio.", "_Loop"), has_common_names=True),
-    "IPython": Library(IPYTHON, cache(ipython_objects), ("Magics",)),
+DOCUMENTED = {
+    "BaseTool._run": "the method that a tool's class implements in LangChain and CrewAI",
+    "BaseTool._arun": "like `_run`",
+    "AnyWidget._css": "the attribute that a widget's class sets for its style",
+    "AnyWidget._esm": "like `_css`, for its script",
+    "NamedTuple._asdict": "part of the interface of named tuples",
+    "NamedTuple._field_defaults": "like `_asdict`",
+    "NamedTuple._fields": "like `_asdict`",
+    "NamedTuple._make": "like `_asdict`",
+    "NamedTuple._replace": "like `_asdict`",
+    "os._exit": "ends a process without its exit handlers",
+    "sys._current_frames": "shows where a blocked loop is",
+    "sys._getframe": "finds the caller's line and globals",
 }
 
+HTTP_CLIENTS = {
+    "aiohttp.ClientSession._request": "hooked: every request passes here, and an existing session takes no middleware",
+    "aiohttp.ClientSession._middlewares": "a request's middlewares replace the session's, which must be kept",
+    "aiohttp.ClientResponse._headers": "a replayed response has no connection from which to read its headers",
+    "aiohttp.ClientResponse._raw_headers": "like `_headers`",
+    "aiohttp.BaseProtocol._reading_paused": "the reader of a replayed body asks its protocol for this",
+    "requests.Response._content_consumed": "tells whether a body can still be streamed",
+    "httpx.Response._content": "an error's response is stored with the body that it has, without reading one",
+    "aiohttp.ClientResponse._body": "like `_content`",
+    "httpcore.ConnectionPool._connections": "the crash lab copies a client to another process without its sockets",
+    "httpcore.ConnectionPool._requests": "like `_connections`",
+    "genai.Client._api_client": "Google's client has no public accessor for its key and its HTTP client",
+    "genai.BaseApiClient._http_options": "like `_api_client`, for its headers",
+}
 
-class Definition(NamedTuple):
-    """The names in one top-level statement. `own` are those that it defines, or accesses on itself."""
+STANDARD_LIBRARY = {
+    "threading._register_atexit": "runs before the interpreter waits for thread pools; `atexit` runs after that",
+    "_contextvars": "the crash lab copies a context variable, whose class is named after this module",
+    "_thread": "like `_contextvars`, for locks",
+    "_thread._local": "like `_contextvars`, for `threading.local`",
+    "_queue": "the module by which a recorded `queue.Empty` is named",
+    "_winapi": "has the constants of Windows for files, and ends a process with a chosen exit code",
+    "os.environ._data": "a miss in `os.environ` is slow, and one variable is checked for each record",
+    "subprocess.Popen._handle": "Windows needs a process's handle to add the process to a job",
+    "sys._base_executable": "on Windows, the `python` of a virtual environment only launches this interpreter",
+    "typing.Protocol._is_protocol": "`typing.is_protocol` needs Python 3.13",
+}
 
-    bases: list[str]
-    own: set[str]
-    foreign: set[str]
-    imports: set[str]
+PYDANTIC_AI = {
+    "BaseDurabilityCapability._capability_declarations": "has the function that runs a sub-agent",
+    "BaseDurabilityCapability._invoke_capability_operation": "overridden: keeps a sub-agent out of a durable unit",
+    "BaseDurabilityCapability._models_by_id": "no public method registers a model after construction",
+    "BaseDurabilityCapability._prepare_workspace": "overridden: accepts the workspace that a sub-agent inherits",
+    "BinaryContent._identifier": "the field that holds a file's name, if the user has given one",
+    "FileUrl._media_type": "like `_identifier`, for the type",
+    "EvaluatorContext._span_tree": "the only way to give an evaluator the spans of a recorded run",
+    "harness.Skills._read_skill_file": "identifies a tool of the harness that has no effects",
+    "harness._compact_context": "like `_read_skill_file`",
+    "harness._prune_tool_result": "like `_read_skill_file`",
+    "harness._non_empty_summary": "identifies the harness's agent that writes summaries",
+}
+
+OTHERS = {
+    "IPython._exit_code": "a variable that IPython sets after a shell command, and that is not saved",
+    "dateutil.tzfile._filename": "the only place that has the name of this kind of time zone",
+    "ipywidgets.DOMWidget._dom_classes": "`add_class` would send one more message for each widget",
+    "marimo._runtime": "no public name gives the notebook's file, or tells a cell from a callback",
+    "matplotlib._pylab_helpers": "lists the open figures without importing pyplot or activating a figure",
+}
+
+OURS = {"_agentbook_usage", "_as_sent", "_events", "_for_provider", "_in_state", "_journaled", "_origins_of"}
+OURS |= {"_read_only_card", "_reported_reasons", "_stream", "_worked_ms"}
+"""The package's own names that are used where no class of the module defines them."""
+
+NO_NAMES = {"_before", "_media_types", "_notebooks", "_sha256", "_widgets"}
+"""Suffixes and folders."""
+
+PRIVATE = re.compile(r"_+[a-z]\w*[a-z0-9]")
 
 
-def read_definition(statement: ast.stmt) -> Definition:
-    bases = [ast.unparse(base) for base in getattr(statement, "bases", ())]
-    found = Definition(bases, set(), set(), set())
-    for node in ast.walk(statement):
+def names_of(*tables: dict[str, str]) -> set[str]:
+    return {name.rpartition(".")[2] for table in tables for name in table}
+
+
+LISTED = names_of(NATS_PY, ASYNCIO, IPYTHON, DOCUMENTED, HTTP_CLIENTS, STANDARD_LIBRARY, PYDANTIC_AI, OTHERS)
+
+
+class Names:
+    """The names in a module.
+
+    Attributes:
+        defined: the undecorated methods and the constants of its classes, which may override those of a base class.
+        members: those, and all other methods and attributes of its classes.
+        on_self: what it reads on `self` and `cls`.
+        on_super: what it reads on `super()`.
+        on_others: what it uses on any other object, passes as a keyword, imports, or spells in a string.
+    """
+
+    def __init__(self, source: str | bytes) -> None:
+        self.defined = Counter()
+        self.members, self.imports = set(), set()
+        self.on_self, self.on_super, self.on_others = set(), set(), set()
+        nodes = [ast.parse(source)]
+        while nodes:
+            node = nodes.pop()
+            match node:
+                case ast.Name():  # the most frequent node
+                    pass
+                case ast.Call(ast.Attribute(owner, "endswith" | "removesuffix")):  # its argument is no whole name
+                    nodes.append(owner)
+                case _:
+                    self.note(node)
+                    nodes += ast.iter_child_nodes(node)
+
+    def note(self, node: ast.AST) -> None:
         match node:
-            case ast.Attribute(ast.Name("self" | "cls"), name) | ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
-                found.own.add(name)
-            case ast.Attribute(attr=name):
-                found.foreign.add(name)
-            case ast.Call(ast.Name("getattr" | "setattr" | "hasattr"), [_, ast.Constant(str(name)), *_]):
-                found.foreign.add(name)
+            case ast.ClassDef(body=body):
+                for statement in body:
+                    self.note_member(statement)
+            case ast.Attribute(ast.Name("self" | "cls"), name, context):
+                (self.members if isinstance(context, ast.Store) else self.on_self).add(name)
+            case ast.Attribute(ast.Call(ast.Name("super")), name):
+                self.on_super.add(name)
+            case ast.Attribute(attr=name) | ast.keyword(str(name)):
+                self.on_others.add(name)
+            case ast.Constant(str(text)) if re.fullmatch(r"[\w.]+", text):
+                self.on_others.update(text.split("."))
             case ast.Import(aliases):
-                found.imports.update(alias.name for alias in aliases)
-            case ast.ImportFrom(str(module)):
-                found.imports.add(module)
+                self.note_imports([alias.name for alias in aliases])
+            case ast.ImportFrom(str(module), aliases) if not module.startswith("agentbook"):
+                self.note_imports([f"{module}.{alias.name}" for alias in aliases])
+
+    def note_member(self, statement: ast.stmt) -> None:
+        match statement:
+            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.Assign([ast.Name(name)]):
+                self.members.add(name)
+                if not getattr(statement, "decorator_list", None):
+                    self.defined[name] += 1
+            case ast.AnnAssign(ast.Name(name)):
+                self.members.add(name)
+
+    def note_imports(self, paths: list[str]) -> None:
+        self.imports.update(path.partition(".")[0] for path in paths)
+        self.on_others.update(".".join(paths).split("."))
+
+
+@cache
+def modules() -> dict[Path, Names]:
+    return {path: Names(path.read_bytes()) for path in PACKAGE.rglob("*.py")}
+
+
+def private(names: set[str]) -> set[str]:
+    return set(filter(PRIVATE.fullmatch, names))
+
+
+def foreign_names(package: dict[Path, Names]) -> dict[Path, set[str]]:
+    """Return the private names that each module uses, but that are not the package's own."""
+    members = set().union(*(module.members for module in package.values()))
+    used = set().union(*(module.on_self | module.on_others for module in package.values()))
+    definitions = Counter(name for module in package.values() for name in module.defined.elements())
+    found = {}
+    for path, module in package.items():
+        inherited = (module.on_self - members) | {name for name in module.on_super if definitions[name] < 2}
+        overridden = module.defined.keys() - used  # only a base class can use these
+        found[path] = private((module.on_others - module.members) | inherited | overridden) - OURS - NO_NAMES
     return found
 
 
 @cache
-def modules() -> dict[Path, list[Definition]]:
-    return {path: [*map(read_definition, ast.parse(path.read_bytes()).body)] for path in PACKAGE.rglob("*.py")}
+def installed() -> dict[str, object]:
+    """Return the owners of some listed names. They are instances, because most names are set in `__init__`."""
+    from ipykernel.kernelbase import Kernel
+    from nats.aio.client import Client
+    from nats.aio.subscription import Subscription
+    from nats.aio.transport import TcpTransport
+
+    async def create() -> dict[str, object]:
+        objects = (Client(), Subscription(None), TcpTransport(), Kernel(), asyncio.Semaphore(), asyncio.StreamReader())
+        return {"asyncio": asyncio, "EventLoop": asyncio.get_running_loop()} | {type(o).__name__: o for o in objects}
+
+    return asyncio.run(create())
 
 
-def candidates(module: list[Definition], library: Library) -> set[str]:
-    """Return the names that a module accesses on other objects, and all those of its subclasses of the library."""
-    inherited, own, foreign = set(), set(), set()
-    for definition in module:
-        foreign |= definition.foreign
-        if any(base.startswith(library.bases) for base in definition.bases):
-            inherited |= definition.own
-        else:
-            own |= definition.own
-    return inherited | (foreign - own if library.has_common_names else foreign)
+def test_every_private_name_that_is_used_is_listed() -> None:
+    unlisted = {path: names - LISTED for path, names in foreign_names(modules()).items()}
+    assert {path: names for path, names in unlisted.items() if names} == {}
 
 
-def uses_of(library: Library) -> dict[Path, set[str]]:
-    """Return the private names of an installed library that each module uses."""
-    names = {name for owner in library.objects().values() for name in dir(owner)}
-    private = {name for name in names if name.startswith("_") and not name.endswith("_")}
-    uses = {path: private & candidates(module, library) for path, module in modules().items()}
-    return {path: used for path, used in uses.items() if used}
+def test_every_listed_name_is_used() -> None:
+    used = set().union(*(module.members | module.on_self | module.on_others for module in modules().values()))
+    assert (LISTED | OURS | NO_NAMES) - used == set()
 
 
-@pytest.mark.parametrize(("library", "name"), [(key, name) for key in LIBRARIES for name in LIBRARIES[key].listed])
-def test_the_installed_library_has_each_private_name_that_is_used(library: str, name: str) -> None:
+def test_no_private_name_of_an_agent_library_is_used_to_journal_it() -> None:
+    found = [names for path, names in foreign_names(modules()).items() if "any_library" in path.parts]
+    assert set().union(*found) - names_of(DOCUMENTED, HTTP_CLIENTS) == {"_register_atexit"}
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        "tool._x1 = 1",
+        "getattr(tool, '_x1')",
+        "config['_x1']",
+        "replace(tool, _x1=1)",
+        "import library._x1",
+        "from library import _x1",
+        "class A(Base):\n def _x1(self): ...",
+        "class A(Base):\n def f(self): self._x1",
+        "class A(Base):\n def _x1(self): super()._x1(self._x1)",
+    ],
+)
+def test_each_way_to_use_a_private_name_is_found(use: str) -> None:
+    assert foreign_names({PACKAGE: Names(use)}) == {PACKAGE: {"_x1"}}
+
+
+@pytest.mark.parametrize("name", NATS_PY | ASYNCIO | IPYTHON)
+def test_the_installed_library_has_each_private_name_that_is_used(name: str) -> None:
     owner, attribute = name.split(".")
-    assert hasattr(LIBRARIES[library].objects()[owner], attribute), f"The installed {library} has no {name}"
+    assert hasattr(installed()[owner], attribute)
 
 
-@pytest.mark.parametrize("library", LIBRARIES)
-def test_every_private_name_that_is_used_is_listed_and_no_other(library: str) -> None:
-    uses = uses_of(LIBRARIES[library])
-    listed = {name.partition(".")[2] for name in LIBRARIES[library].listed}
-    assert set().union(*uses.values()) == listed, uses
-
-
-def test_only_the_transport_uses_private_names_of_nats_py() -> None:
-    assert set(uses_of(LIBRARIES["nats-py"])) == {TRANSPORT}
+def test_only_the_transport_uses_private_names_of_nats_py_and_assigns_no_unlisted_one() -> None:
+    theirs = private({name for owner in ("Client", "Subscription", "TcpTransport") for name in dir(installed()[owner])})
+    theirs -= names_of(STANDARD_LIBRARY)
+    assert [path for path, names in foreign_names(modules()).items() if names & theirs] == [TRANSPORT]
+    assert private(modules()[TRANSPORT].members) & set(dir(installed()["Client"])) <= names_of(NATS_PY)
 
 
 def test_nats_py_is_imported_by_its_loader_alone() -> None:
-    importing = set()
-    for path, module in modules().items():
-        imported = {name.partition(".")[0] for definition in module for name in definition.imports}
-        if "nats" in imported:
-            importing.add(path)
-    assert importing == {LOADER}
+    assert [path for path, module in modules().items() if "nats" in module.imports] == [LOADER]
 
 
 def test_a_sleep_is_told_from_a_timeout_by_the_private_callback_of_its_timer() -> None:
