@@ -164,10 +164,12 @@ def _adk_roots(context: Any) -> dict[str, object]:
 
 
 def _adk_artifacts(context: Any) -> ContextStore:
-    service = context.get_invocation_context().artifact_service if hasattr(context, "get_invocation_context") else None
+    service: Any = None
+    if hasattr(context, "get_invocation_context"):
+        service = context.get_invocation_context().artifact_service
     session = context.session
 
-    def read_sessions() -> dict[str, object]:
+    def read_sessions() -> Mapping[str, object]:
         return dict.fromkeys(context.actions.artifact_delta, session.id)
 
     def check_session(name: str, saved_in: str) -> None:
