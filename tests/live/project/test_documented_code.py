@@ -40,6 +40,8 @@ USER_PAGES = [page for page in PAGES if not page.startswith(("docs/contributing/
 PYDANTIC_AI = "docs/how-to/pydantic-ai.md"
 HARNESS = "docs/how-to/harness.md"
 """`tests/live/adapters/with_harness.py` runs its cells."""
+LIBRARY_CONVERSATIONS = "docs/how-to/library-conversations.md"
+"""`tests/crash/library_conversations.py` runs each of its sections, in the environment of that library."""
 NOT_INSTALLED = ["docs/how-to/frameworks.md"]
 """`make soak NAME=libraries` installs their libraries, and runs these pages."""
 CONVERSATION = (Answer(calls=(Call("refund", {"order": 42}),)), Answer("Order 42 is refunded."), Answer("On Monday."))
@@ -85,7 +87,12 @@ def main(new_book, settings, provider, tmp_path, monkeypatch):
 
 @pytest.mark.rule("documented-code-runs")
 @pytest.mark.parametrize(
-    "page", [page for page in PAGES if blocks(page, "python") and page not in (PYDANTIC_AI, *NOT_INSTALLED)]
+    "page",
+    [
+        page
+        for page in PAGES
+        if blocks(page, "python") and page not in (PYDANTIC_AI, LIBRARY_CONVERSATIONS, *NOT_INSTALLED)
+    ],
 )
 def test_the_python_of_a_page_prints_what_the_page_says(page, main, new_book, capsys):
     execute(page, main, capsys)
@@ -279,6 +286,8 @@ def test_every_class_that_a_page_mentions_is_public():
         "InMemoryStore",
         "InMemoryArtifactService",
         "RunContextWrapper",
+        "RunInputQueue",
+        "TaskStep",
         "Context",
         "DocumentUrl",
         "AudioUrl",
