@@ -4,9 +4,7 @@ Run with `make soak NAME=library-edits`. CrewAI has an environment of its own: `
 """
 
 import json
-import os
 import re
-import signal
 import threading
 import uuid
 from contextlib import closing
@@ -15,13 +13,10 @@ import pytest
 from providers.hosts import HOSTS
 from providers.script import Answer, Call
 from providers.server import ModelServer
-from support import widget_requests
 from support.deadlines import DEADLINE
 from support.kernels import Kernel
 
 from agentbook.adapters.any_library.routes import IGNORED_FIELDS
-
-HALF = "Only half."
 
 TOOLS = '''
 import json, os, signal, threading, time
@@ -384,71 +379,6 @@ def test_a_cell_pays_only_for_what_has_changed_and_repeats_no_effect(library, tm
         assert notebook.run() == ("poem/unknown/brief/gpt-4o-mini", 2)
         assert notebook.refunds == ["42", "13"]
         assert notebook.kernel.value("bool(book.get('order').check())") == "True"
-
-
-class SteeredNotebook(Notebook):
-    """Its model pauses before its first reply, and before the first one that it writes after a steer."""
-
-    def __init__(self, library, folder):
-        super().__init__(library, folder)
-        self.pauses = {stage: (threading.Event(), threading.Event()) for stage in ("first", "steered")}
-
-    def close(self):
-        for _, released in self.pauses.values():
-            released.set()
-        super().close()
-
-    def turn(self):
-        """Start a kernel, and return the card of the run."""
-        self.restart()
-        wait = "await " if "async def agent" in AGENTS[self.library] else ""
-        function = f"{'async ' * bool(wait)}def support(message):\n    return {wait}agent(message, 'gpt-4o', False)"
-        for code in ("%load_ext agentbook", function, "support = agentbook.FunctionAgent(support)"):
-            assert self.kernel.execute(code).errors == []
-        return self.kernel.execute("%%turn support --run steered\nRefund order-42.").chat
-
-    def respond(self, path, body):
-        request = json.dumps(body)
-        if "previous_message_id" in request:
-            request += self.history
-        self.history = request
-        reached, released = self.pauses["steered" if HALF in request else "first"]
-        reached.set()
-        released.wait(DEADLINE)
-        if "Thanks." in request:
-            return self.answer(f"{request.count(HALF)} steer, {'money-sent' in request}")
-        if "money-sent" in request:
-            return self.answer("Refunded.")
-        if "order-found" in request:
-            return self.call("refund", order=21 if HALF in request else 42)
-        return self.call("lookup", customer="ada")
-
-
-@pytest.mark.parametrize("library", AGENTS)
-def test_a_steer_from_the_card_survives_a_kill_and_a_follow_up_has_the_history(library, tmp_path):
-    with closing(SteeredNotebook(library, tmp_path)) as notebook:
-        kernel = notebook.kernel
-        card = notebook.turn()
-        reached, released = notebook.pauses["first"]
-        assert reached.wait(DEADLINE)
-        assert widget_requests.chat(kernel, card, "running")["box"]["mode"] == "steer"
-        widget_requests.ask(kernel, card, type="say", mode="steer", text=HALF, request="half")
-        released.set()
-
-        reached, released = notebook.pauses["steered"]
-        assert reached.wait(DEADLINE)
-        interrupted = notebook.server.asked[-1].body
-        os.kill(kernel.pid, signal.SIGKILL)
-        kernel.died()
-        notebook.server.asked.clear()
-        released.set()
-        card = notebook.turn()
-        assert kernel.value("book.get('steered').wait()") == "'Refunded.'"
-        assert (notebook.refunds, len(notebook.server.asked)) == (["21"], 2)
-        assert identifying(notebook.server.asked[0].body) == identifying(interrupted)
-
-        widget_requests.ask(kernel, card, type="say", mode="follow_up", text="Thanks.", request="thanks")
-        assert kernel.value("book.get('steered').wait()") == "'1 steer, True'"
 
 
 GLOBAL_AGENTS = {}

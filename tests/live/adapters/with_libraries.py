@@ -298,9 +298,11 @@ def test_a_conversation_continues_after_an_input_guardrail_of_the_sdk_has_trippe
         verdict = await agents.Runner.run(agents.Agent("checker", model=model), message)
         return agents.GuardrailFunctionOutput(None, verdict.final_output == "BLOCK")
 
-    async def ask(message):
+    async def ask(message, history):
         clerk = agents.Agent("clerk", instructions="Help.", model=model, input_guardrails=[guard])
-        return (await agents.Runner.run(clerk, message)).final_output
+        result = await agents.Runner.run(clerk, [*history, {"role": "user", "content": message}])
+        history[:] = result.to_input_list()
+        return result.final_output
 
     with closing(server):
         run = book.start(FunctionAgent(ask), "Hello.", conversation=True)
