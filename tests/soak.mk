@@ -115,9 +115,13 @@ library-edits: $(LIBRARIES)/.installed ## Kill, rerun and edit an agent of each 
 	  tests/notebook/library_edits.py tests/live/adapters/library_tools.py tests/live/adapters/test_journaled_requests.py \
 	  tests/live/adapters/test_replayed_streams.py tests/notebook/library_edit_table.py
 
+library-conversations: $(LIBRARIES)/.installed ## Steer, follow up, kill and edit the guide's conversation of each library.
+	$(WITH_LIBRARIES) -m pytest --timeout 600 -k 'not crewai' $(THEIR_WARNINGS) $(ARGS) tests/crash/library_conversations.py
+
 crewai: $(CREWAI)/.installed ## Do the same with CrewAI, and test the core with the lowest version of pydantic.
-	$(CREWAI)/$(SCRIPTS)/python -m pytest --timeout 600 -k 'crewai or not library_edits' $(ARGS) \
-	  tests/notebook/library_edits.py tests/unit/agents/authoring tests/unit/base/codec tests/live/book/test_run.py
+	$(CREWAI)/$(SCRIPTS)/python -m pytest --timeout 600 -k 'crewai or not (library_edits or library_conversations)' $(ARGS) \
+	  tests/notebook/library_edits.py tests/crash/library_conversations.py \
+	  tests/unit/agents/authoring tests/unit/base/codec tests/live/book/test_run.py
 
 libraries: $(LIBRARIES)/.installed ## Test `journaled` and its pages with LangChain, the Agents SDK, Google ADK, deepagents and the harness.
 	AGENTBOOK_EXHAUSTIVE=1 $(WITH_LIBRARIES) -m pytest --timeout 300 $(THEIR_WARNINGS) \

@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        name: [newest, lowest, crewai, libraries, library-edits, library-kills, library-examples, front-ends]
+        name: [newest, lowest, crewai, libraries, library-edits, library-conversations, library-kills, library-examples, front-ends]
     env:
       AGENTBOOK_REQUIRE: browser,node
     steps:
