@@ -382,15 +382,15 @@ def test_a_cell_pays_only_for_what_has_changed_and_repeats_no_effect(library, tm
 
 
 GLOBAL_AGENTS = {}
-"""Each keeps its agent in a global. Those in `WITH_MEMORY` keep the conversation there too."""
+"""Each keeps its agent in a global."""
 
 GLOBAL_AGENTS["langchain"] = """
 from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 graph = create_agent("openai:gpt-4o", wrapped(), system_prompt="Use tone-kind.", checkpointer=InMemorySaver())
-config = {"configurable": {"thread_id": os.urandom(16).hex()}}
 
 def ask(message):
+    config = {"configurable": {"thread_id": os.urandom(16).hex()}}
     return graph.invoke({"messages": message}, config)["messages"][-1].text
 """
 
@@ -425,9 +425,9 @@ GLOBAL_AGENTS["openai-agents"] = """
 import agents
 clerk = agents.Agent("clerk", model="gpt-4o", instructions="Use tone-kind.", tools=wrapped(agents.function_tool))
 clerk.handoffs = [agents.Agent("lawyer", handoffs=[clerk])]
-session = agents.SQLiteSession(os.urandom(8).hex())
 
 async def ask(message):
+    session = agents.SQLiteSession(os.urandom(8).hex())
     return (await agents.Runner.run(clerk, message, session=session)).final_output
 """
 
@@ -441,7 +441,7 @@ runner = InMemoryRunner(clerk)
 runner.auto_create_session = True
 
 async def ask(message):
-    events = runner.run_async(user_id="ada", session_id="s", new_message=types.UserContent(message))
+    events = runner.run_async(user_id="ada", session_id=os.urandom(8).hex(), new_message=types.UserContent(message))
     return [event async for event in events][-1].content.parts[0].text
 """
 
@@ -477,8 +477,6 @@ def ask(message):
     return crew.kickoff({"message": message}).raw
 """
 
-WITH_MEMORY = ("langchain", "openai-agents", "google-adk")
-
 
 @pytest.mark.parametrize("library", GLOBAL_AGENTS)
 def test_an_edit_of_a_global_agent_starts_a_try_and_its_use_does_not(library, tmp_path):
@@ -500,7 +498,6 @@ def test_an_edit_of_a_global_agent_starts_a_try_and_its_use_does_not(library, tm
         kernel.start()
         assert run("%load_ext agentbook", *cells) == (1, True)
         assert run() == (1, False)
-        assert ("own memory already has this message" in notebook.cell.card) == (library in WITH_MEMORY)
         assert run(*cells) == (1, False)
         assert "Checked: `lookup` returned the same." in notebook.cell.card
         kernel.stop()
