@@ -286,6 +286,7 @@ def test_every_class_that_a_page_mentions_is_public():
         "InMemoryStore",
         "InMemoryArtifactService",
         "RunContextWrapper",
+        "FilesystemMiddleware",
         "RunInputQueue",
         "TaskStep",
         "Context",
