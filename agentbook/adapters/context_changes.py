@@ -28,7 +28,7 @@ from agentbook.base.codec import scalars
 from agentbook.base.credentials import CredentialFinder
 from agentbook.base.errors import ValueNotJournalable
 from agentbook.durable.calls.step_identity import is_serializable
-from agentbook.durable.journal.error_locations import is_user_file
+from agentbook.durable.journal.error_locations import is_user_file, warn
 from agentbook.durable.journal.redaction import Redactor
 
 _MAX_PARTS = 50_000
@@ -39,6 +39,13 @@ _MAX_CELLS = 10_000
 
 _MAX_BYTES = 4_000_000
 """How much of its changes one call stores. They must never keep its result from being recorded."""
+
+_MAX_STORED_CELLS = 1_000_000
+"""A larger table is not serialized, which would take seconds and would rarely fit."""
+
+_TOO_LARGE = "the change is too large: one call stores at most 4 MB, and no table of more than a million cells"
+_OTHER_VALUE = "it had another value before the call"
+_KEEP_ELSEWHERE = "Set such a value outside the tool, or keep it in a database."
 
 _SCALARS = (type(None), bool, int, float, str, *scalars.TO_STORED)
 
@@ -125,8 +132,11 @@ class ContextSnapshot:
             value = self._parts.get(id(value), {}).get(key, _ABSENT)
         return value
 
-    def outline(self, value: object) -> Any:
+    def outline(self, value: object, *, with_ids: bool = False) -> Any:
         """Return a value as JSON that is equal in every process. A client or the like counts only with its class.
+
+        Args:
+            with_ids: tell large tables of one shape apart by their ids, which are valid only in this process.
 
         Raises:
             RecursionError: the value is too deep, or has too many paths, as objects that refer to each other do.
@@ -138,6 +148,8 @@ class ContextSnapshot:
                 raise RecursionError
             if _is_scalar(value):
                 return codec.encode(value) if is_serializable(value) else repr(value)
+            if with_ids and isinstance(self._contents.get(id(value)), list):
+                return id(value)
             parts = self._parts.get(id(value))
             if parts is None or id(value) in ancestors:
                 return [type(value).__name__, self._contents.get(id(value))]
@@ -180,7 +192,7 @@ class ContextSnapshot:
         if old is _ABSENT or new is _ABSENT or is_opaque:
             return False
         try:
-            return self.outline(old) == later.outline(new)
+            return self.outline(old, with_ids=True) == later.outline(new, with_ids=True)
         except RecursionError:
             return False
 
@@ -198,10 +210,10 @@ class ContextChanges:
     """Records and restores the changes of the calls in one execution. Thread-safe.
 
     Args:
-        recorded: returns the changes that the journal holds, of all calls.
+        recorded: returns the tool and the payload of each call whose changes the journal holds.
     """
 
-    def __init__(self, redactor: Redactor, recorded: Callable[[], Iterable[Change]]) -> None:
+    def __init__(self, redactor: Redactor, recorded: Callable[[], Iterable[tuple[str, Any]]]) -> None:
         self._redactor = redactor
         self._recorded = recorded
         self._execution = uuid.uuid4().hex[:8]
@@ -217,19 +229,16 @@ class ContextChanges:
             after = ContextSnapshot(before.roots)
             number = next(self._numbers)
             for path in before.differences(after):
-                change = self._change(path, before, after, number)
-                size = len(json.dumps(change))
-                if size > room:
-                    changes.append({"where": change["where"], "lost": "the change is too large to store"})
-                else:
-                    changes.append(change)
-                    room -= size
+                changes.append(self._change(path, before, after, number, room))
+                room -= len(json.dumps(changes[-1]))
             self._history[self._execution] += changes
         return changes
 
-    def _change(self, path: Path, before: ContextSnapshot, after: ContextSnapshot, number: int) -> Change:
+    def _change(self, path: Path, before: ContextSnapshot, after: ContextSnapshot, number: int, room: int) -> Change:
         where = self._redactor.text(before.describe(path))
         new = after.at(path)
+        if _is_table(new) and new.size > _MAX_STORED_CELLS:
+            return {"where": where, "lost": _TOO_LARGE}
         try:
             stored: Any = {"path": codec.encode(list(path))}
             if new is not _ABSENT:
@@ -237,6 +246,8 @@ class ContextChanges:
             digests = {"before": self._digest(before, path), "after": self._digest(after, path)}
         except (ValueNotJournalable, RecursionError):
             return {"where": where, "lost": f"a value of type {type(new).__name__} cannot be stored"}
+        if len(json.dumps(stored)) > room:  # before the search for secrets, which is slower
+            return {"where": where, "lost": _TOO_LARGE}
         # A replay must not put a placeholder where the next tool expects the secret.
         if self._redactor.value(stored) != stored or _has_credential(path, stored.get("value")):
             return {"where": where, "lost": "it holds a secret, which is never stored"}
@@ -249,28 +260,30 @@ class ContextChanges:
             return ""
         return codec.digest(self._redactor.value(snapshot.outline(value)))[:16]
 
-    def restore(self, changes: Iterable[Change], roots: Mapping[str, object], *, is_untrusted: bool) -> dict[str, str]:
-        """Repeat a call's changes on the objects that it receives now. Return where that failed, and why.
-
-        Args:
-            is_untrusted: the changes come from a file, so decoding them must run no code of their classes.
-        """
+    def restore(
+        self, tool: str, payload: Mapping[str, Any], roots: Mapping[str, object], report: Callable[[str], None]
+    ) -> None:
+        """Repeat the ``changes`` of a call's payload on the objects that it receives now. Report a missing one."""
+        if "changes" not in payload:
+            return
+        is_untrusted = "is_untrusted" in payload  # from a file, so decoding must run no code of the values' classes
         missing: dict[str, str] = {}
         with self._lock:
             now = ContextSnapshot(roots)
-            for change in changes:
+            for change in payload["changes"]:
                 try:
                     problem = change.get("lost") or self._restore(change, now, is_untrusted=is_untrusted)
                 except Exception as error:  # noqa: BLE001 - classes, setters and validators are user code
                     problem = f"restoring it raised {type(error).__name__}"
                 if problem:
                     missing[change["where"]] = problem
-        return missing
+        if missing:
+            report(_about_missing(tool, "It is not run again, and that change is missing now", missing))
 
     def _restore(self, change: Any, now: ContextSnapshot, *, is_untrusted: bool) -> str | None:
         path = _path_of(change)
         present = self._digest(now, path)
-        if present == change["after"]:
+        if present == change["after"] != change["before"]:  # a large table may have replaced one of its shape
             return None
         if present != change["before"]:
             # Concurrent calls replay in any order, and an object that outlives its block has all the changes already.
@@ -278,7 +291,7 @@ class ContextChanges:
             if any(self._digest(now, _path_of(other)) == other["after"] for other in later):
                 return None
             if not any(present in (other["before"], other["after"]) for other in earlier):
-                return "it had another value before the call"
+                return _OTHER_VALUE
         value = _ABSENT
         if "value" in change:
             with codec.untrusted() if is_untrusted else nullcontext():
@@ -292,11 +305,34 @@ class ContextChanges:
         """Return its execution's earlier changes at the same path, and the later ones at, above or below that path."""
         execution = change["execution"]
         if execution not in self._history:
-            self._history[execution] = [other for other in self._recorded() if other.get("execution") == execution]
+            recorded = (other for _, payload in self._recorded() for other in payload["changes"])
+            self._history[execution] = [other for other in recorded if other.get("execution") == execution]
         others: list[Any] = [other for other in self._history[execution] if "lost" not in other]
         earlier = [other for other in others if other["number"] < change["number"] and other["path"] == change["path"]]
         later = [other for other in others if other["number"] > change["number"] and _overlap(other, change)]
         return earlier, later
+
+
+def warn_of_lost_changes(tool: str, payload: Mapping[str, Any]) -> None:
+    """Warn if a call that has just run has made a change that cannot be stored."""
+    lost = {change["where"]: change["lost"] for change in payload.get("changes", ()) if "lost" in change}
+    if lost:
+        warn(_about_missing(tool, "After a crash and in any other replay, that change will be missing", lost))
+
+
+def about_failed_change(tool: str, error: BaseException) -> str:
+    """Return the warning for an unsafe call that has raised after a change, which is recorded only with a result."""
+    return (
+        f"Tool {tool} changed its arguments or its context, and then raised {type(error).__name__}. "
+        "A replay will lack that change. Return the error as a result."
+    )
+
+
+def _about_missing(tool: str, consequence: str, reasons: Mapping[str, str]) -> str:
+    where, reason = next(iter(reasons.items()))
+    others = f" The same holds for {len(reasons) - 1} more of its changes." if len(reasons) > 1 else ""
+    advice = "Create that object again before each run." if reason == _OTHER_VALUE else _KEEP_ELSEWHERE
+    return f"Tool {tool} changed {where} when it ran. {consequence}, because {reason}.{others} {advice}"
 
 
 def _path_of(change: Any) -> Path:
@@ -323,7 +359,7 @@ def _put(now: ContextSnapshot, path: Path, value: Any, *, in_place: bool) -> Non
         items = list(value)
         restored = ContextSnapshot({"items": items})
         for index, (old, new) in enumerate(zip(present, items, strict=False)):
-            if now.outline(old) == restored.outline(new):
+            if now.outline(old, with_ids=True) == restored.outline(new, with_ids=True):
                 items[index] = old  # other objects may refer to it
         present.clear()
         present.extend(items)

@@ -64,7 +64,7 @@ class OpenBlock:
         self._pid = os.getpid()
         self.resources = ProviderResources(journal)
         self.requests = RecordedRequests(journal.session, self.resources)
-        self.changes = ContextChanges(journal.session.redactor, self._recorded_changes)
+        self.changes = ContextChanges(journal.session.redactor, journal.session.recorded_changes)
         self.refusal: BaseException | None = None
         self.is_closed = self.is_abandoned = self.in_generator = False
         self._waiting: set[CallerStep[Any]] = set()
@@ -99,14 +99,6 @@ class OpenBlock:
         if not self.is_closed:
             self.refusal = self.refusal or refusal
         return BlockStopped(refusal)
-
-    def _recorded_changes(self) -> Generator[Any]:
-        for _, value in self.journal.session.values(""):
-            match value:
-                case {"payload": {"changes": changes}}:
-                    yield from changes
-                case _:
-                    pass
 
     def _ended(self) -> BlockStopped:
         return BlockStopped(f"The block of run {self.journal.session.run_id} has ended before this task.")

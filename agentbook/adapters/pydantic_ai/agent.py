@@ -21,6 +21,7 @@ from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
 from agentbook import Budget, ConfigError, LoopBounds, ProviderModel, RetryPolicy, Tool
 from agentbook.adapters import api
 from agentbook.adapters.api import OnUnknown, Replay, SessionAgent
+from agentbook.adapters.pydantic_ai.deps import SharedDeps
 from agentbook.adapters.pydantic_ai.durable import Durable
 from agentbook.adapters.pydantic_ai.messages import has_library_content, history_of, history_of_stopped, prompt_of
 from agentbook.adapters.pydantic_ai.tools import declared_tools, function_tools, metadata_of, uses_state
@@ -46,7 +47,7 @@ _OPTIONS = (
 class PydanticAgent(SessionAgent):
     """A Pydantic AI agent with its options. ``book.start(agent, …)`` creates one; create it yourself to set options.
 
-    Deps are never stored or sent. Each process has its own: `deps` for all runs, or `deps_factory` for each.
+    Each process has its own deps: `deps` for all runs, or `deps_factory` for each. Only what tools change is stored.
 
     Args:
         agent: the agent, which is not modified.
@@ -109,6 +110,7 @@ class PydanticAgent(SessionAgent):
         if deps_factory is not None and "deps" in options:
             raise ConfigError(f"Agent {self.name}: pass deps= for all runs or deps_factory= for each, not both.")
         self._deps_factory = deps_factory
+        self._shared_deps = SharedDeps.of(options["deps"]) if "deps" in options else None  # known while it is held
         self._prompt = prompt
         self._options = options
         self._stream = stream

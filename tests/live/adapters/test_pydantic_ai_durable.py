@@ -612,16 +612,17 @@ async def test_histories_differ_by_what_their_tools_returned(book):
 
 
 async def test_a_recorded_call_is_replayed_although_its_tool_is_hidden_now(book):
-    shop = Shop("login", "pay", tool={"prepare": lambda ctx, tool: tool if ctx.deps else None})
+    users = []
+    shop = Shop("login", "pay", tool={"prepare": lambda ctx, tool: tool if users else None})
 
-    @shop.agent.tool
-    def login(ctx: RunContext, cents: int):
-        ctx.deps["user"] = "ada"
+    @shop.agent.tool_plain
+    def login(cents: int):
+        users.append("ada")
 
     with pytest.raises(UsageLimitExceeded):
-        await shop.run(deps={}, usage_limits=UsageLimits(request_limit=2))
-    with pytest.warns(AgentbookWarning, match="login.*deps"):
-        assert await shop.run(deps={}) == "go, None, paid"
+        await shop.run(usage_limits=UsageLimits(request_limit=2))
+    users.clear()
+    assert await shop.run() == "go, None, paid"
     assert shop.paid == [5]
 
 

@@ -380,7 +380,7 @@ class Basket:
     items: list[str] = field(default_factory=list)
 
 
-async def test_a_replay_counts_a_delegates_usage_and_warns_of_changes_deep_in_deps(book):
+async def test_a_replay_counts_a_delegates_usage_and_restores_changes_deep_in_deps(book):
     inner = Agent(FunctionModel(lambda *_: ModelResponse([TextPart("tea")], usage=RequestUsage(input_tokens=1000))))
     agent = Agent(calling("add"))
 
@@ -389,9 +389,9 @@ async def test_a_replay_counts_a_delegates_usage_and_warns_of_changes_deep_in_de
         ctx.deps["state"].items.append((await inner.run("What?", usage=ctx.usage)).output)
 
     await crash(agent, after=2, deps={"state": Basket()})
-    with pytest.warns(AgentbookWarning, match="deps"):
-        usage = (await run(agent, deps={"state": Basket()})).usage
-    assert (usage.requests, usage.input_tokens // 1000) == (3, 1)
+    basket = Basket()
+    usage = (await run(agent, deps={"state": basket})).usage
+    assert (usage.requests, usage.input_tokens // 1000, basket.items) == (3, 1, ["tea"])
 
 
 async def test_hooks_receive_a_result_with_its_type_and_a_lost_type_is_reported(book):

@@ -1,0 +1,73 @@
+"""What tools change in ``ctx.deps``: stored with their results, and repeated in a replay (reference/pydantic-ai.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+from weakref import WeakValueDictionary
+
+from agentbook.adapters import api
+
+
+@dataclass(eq=False)
+class SharedDeps:
+    """The ``deps=`` of a `PydanticAgent`, which outlives each answer.
+
+    Attributes:
+        calls: the calls whose changes it has received. It may have changed again since, also in another run.
+    """
+
+    deps: object
+    calls: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
+
+    @classmethod
+    def of(cls, deps: object) -> SharedDeps:
+        return _shared.setdefault(id(deps), cls(deps))
+
+
+_shared: WeakValueDictionary[int, SharedDeps] = WeakValueDictionary()
+
+
+class DepsChanges:
+    """Records and restores the changes of one agent's tools, and of the agents that it calls."""
+
+    def __init__(self, session: api.AgentSession) -> None:
+        self._session = session
+        self._changes = api.ContextChanges(session.redactor, session.recorded_changes)
+
+    @staticmethod
+    def snapshot(deps: object) -> api.ContextSnapshot:
+        return api.ContextSnapshot({"deps": deps})
+
+    def since(self, before: api.ContextSnapshot) -> dict[str, object]:
+        """Return the fields to add to the payload of a call that has just ended."""
+        changes = self._changes.since(before)
+        if not changes:
+            return {}
+        fields: dict[str, object] = {"changes": changes, "is_shared": id(before.roots["deps"]) in _shared}
+        self.note(fields, before.roots["deps"])
+        return fields
+
+    def note(self, payload: Mapping[str, Any], deps: object) -> bool:
+        """Note that deps have a call's changes. Return False if they are shared, and have had them before."""
+        shared = _shared.get(id(deps))
+        if shared is None or "changes" not in payload:
+            return True
+        call = self._session.run_id, api.digest([{**change, "value": None} for change in payload["changes"]])
+        is_new = call not in shared.calls
+        shared.calls.add(call)
+        return is_new
+
+    def restore(self, tool: str, payload: Mapping[str, Any], deps: object) -> None:
+        """Repeat the changes of a call that has not run."""
+        if self.note(payload, deps):
+            self._changes.restore(tool, payload, {"deps": deps}, api.warn)
+
+    def restore_earlier_answers(self, deps: object) -> None:
+        """Give shared deps the changes of a conversation's earlier answers, which a follow-up does not replay."""
+        if id(deps) not in _shared or not self._session.is_started_agent:
+            return
+        for tool, payload in self._session.recorded_changes(of_others=True):
+            if payload.get("is_shared"):
+                self.restore(tool, payload, deps)
