@@ -67,7 +67,7 @@ state-histories: setup ## Kill, stall and fork at every call of PLANS generated 
 pydantic-ai-kills: setup ## Kill a Pydantic AI agent 200 times at random, in scripts and on workers.
 	$(MODULE) crash.pydantic_ai_kills $(ARGS)
 
-pydantic-ai-examples: setup ## Make five of Pydantic AI's published examples durable, kill them and compare the answers.
+pydantic-ai-examples: setup ## Make seven of Pydantic AI's published examples durable, kill and edit them, and compare the answers.
 	$(BIN)/python $(INSTALL) --upgrade --target build/examples logfire ag-ui-protocol
 	$(BIN)/python $(INSTALL) --upgrade --target build/examples --no-deps pydantic-ai-examples==2.62.0
 	PYTHONPATH="$(CURDIR)/tests:$(CURDIR)/build/examples" $(BIN)/python -m crash.pydantic_ai_examples $(ARGS)
