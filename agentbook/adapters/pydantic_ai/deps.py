@@ -64,6 +64,12 @@ class DepsChanges:
         if self.note(payload, deps):
             self._changes.restore(tool, payload, {"deps": deps}, api.warn)
 
+    @staticmethod
+    def are_ahead_of_check(deps: object) -> bool:
+        """Return True in a check whose shared deps have changes already. A read would see them, and overwrite them."""
+        shared = _shared.get(id(deps))
+        return shared is not None and bool(shared.calls) and api.Checking.innermost() is not None
+
     def restore_earlier_answers(self, deps: object) -> None:
         """Give shared deps the changes of a conversation's earlier answers, which a follow-up does not replay."""
         if id(deps) not in _shared or not self._session.is_started_agent:

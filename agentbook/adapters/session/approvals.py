@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from functools import partial
 
 from agentbook.adapters import as_steps
@@ -188,7 +189,7 @@ class SessionApprovals:
 
     async def check_unjournaled(self, call: AdapterCall) -> str | None:
         is_fork = self._run.journal.services.fork is not None
-        if is_fork and await self._steps.on_run_loop(intercepted, self._run, "", call, within="no journal"):
+        if is_fork and await self._steps.on_run_loop(intercepted, self._run, "", replace(call, is_journaled=False)):
             raise UsageError(as_steps.UNJOURNALED.format(tool=call.name, run=self._run.id))
         if self.was_asked(call) or await self._steps.on_run_loop(self._repetition, call):
             return await self.ask(call)

@@ -3,6 +3,7 @@
 import pytest
 from pydantic_ai import Agent, ModelHTTPError, ModelResponse, RunContext, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
+from support.processes import wait_until
 
 from agentbook import AgentbookWarning, Durable, PydanticAgent
 
@@ -25,7 +26,7 @@ def lead(options, on_request=lambda messages: None, *, instructions="Tea:", pric
     staff = {"clerk": Agent(FunctionModel(reply, model_name=model), name="clerk", instructions=instructions)}
     outer = Agent(FunctionModel(reply), name="lead")
 
-    @staff["clerk"].tool_plain(metadata={"agentbook": {"read_only": True}})
+    @staff["clerk"].tool_plain(metadata={"agentbook": {"read_only": model != "buyer"}})
     def look():
         return price
 
@@ -45,6 +46,13 @@ async def test_a_notice_names_the_line_before_the_inner_agents_first_request(boo
     await run(lead({}, lambda _: logged.append(caplog.text)))
     assert "Tool ask runs another agent" in logged[0]
     assert LINE in logged[0]
+
+
+def test_adding_the_line_repeats_no_effect_of_the_inner_agent_unasked(book):
+    book.start(PydanticAgent(lead({}, model="buyer"), stream=False), "go", cell="order").wait()
+    advised = book.start(PydanticAgent(lead(ADVISED, model="buyer"), stream=False), "go", cell="order")
+    wait_until(lambda: advised.pending() or advised.status == "completed")
+    assert ["has already called ask(" in approval.prompt for approval in advised.pending()] == [True]
 
 
 def test_the_notice_is_repeated_when_a_try_reuses_the_call(book, caplog):

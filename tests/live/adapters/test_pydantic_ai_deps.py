@@ -151,3 +151,11 @@ def test_a_try_and_a_fork_restore_the_changes_of_the_calls_that_they_reuse(book)
     first.fork(at="3.0", value="Done.", code=started(baskets[1])).wait()
     book.start(started(baskets[2], instructions="Be brief."), "tea, milk", cell="order").wait()
     assert [basket.items for basket in baskets] == [["tea", "milk"]] * 3
+
+
+def test_a_check_runs_no_read_on_deps_that_are_ahead_of_it(book):
+    basket = Basket()
+    agent = PydanticAgent(agent_with(Tool(add, metadata={"agentbook": {"read_only": True}})), deps=basket, stream=False)
+    book.start(agent, "tea", cell="order").wait()
+    again = book.start(agent, "tea", cell="order")
+    assert (again.wait(), again.id, basket.items) == ("tea", "order", ["tea"])

@@ -5,6 +5,7 @@ import json
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import openai
 import pytest
@@ -18,6 +19,7 @@ from support.steered_loops import outline
 import agentbook
 from agentbook import AgentbookWarning, ConfigError, FunctionAgent, RunHalted, journaled, journaled_tools
 from agentbook.adapters.any_library import matching
+from agentbook.base.ids import CELL_REQUEST
 from agentbook.testing import assert_replays
 from agentbook.views import words
 from agentbook.views.chat import display, transcript
@@ -232,6 +234,41 @@ def test_an_effect_needs_an_approval_if_the_loop_no_longer_reaches_its_steer(des
     assert (HALF in approval.prompt, desk.paid) == (True, [])
     with pytest.warns(AgentbookWarning, match=f"{HALF}.*send it again"):
         assert (run.approve(approval.subject), run.wait())[1] == "Done."
+
+
+def test_an_unknown_outcome_in_a_callback_halts_the_conversation_and_does_not_end_it(desk):
+    def audit():
+        rows.append("row")
+        raise TimeoutError
+
+    def support(message):
+        answer = desk.judge(message)
+        with suppress(*caught):
+            wrapped()
+        return answer
+
+    rows, caught, [wrapped] = [], [], journaled_tools([audit])
+    run = desk.start(support)
+    with pytest.raises(RunHalted, match="has called audit itself"):
+        run.wait()
+    caught.append(agentbook.ToolError)
+    run.resume()
+    assert (run.wait(), rows) == ("OK", ["row"])
+
+
+def test_an_earlier_answer_of_a_failed_conversation_says_that_it_was_not_checked(book, desk):
+    def support(message, history):
+        history.append(desk.judge(message))
+        if len(history) > 1:
+            raise agentbook.Failure("closed")
+
+    agent = FunctionAgent(support)
+    run = book.start(agent, ASK, cell="r", conversation=True)
+    run.wait()
+    run.follow_up("Thanks.", request_id=f"{CELL_REQUEST}thanks")
+    wait_until(lambda: run.status == "failed")
+    with pytest.warns(AgentbookWarning, match="ended without answering a later message"):
+        book.start(agent, ASK, cell="r", conversation=True)
 
 
 def test_a_failed_answer_resumes_with_its_history_and_each_steer_at_its_place(desk):

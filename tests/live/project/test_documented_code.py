@@ -287,6 +287,7 @@ def test_every_class_that_a_page_mentions_is_public():
         "InMemoryArtifactService",
         "RunContextWrapper",
         "FilesystemMiddleware",
+        "InputGuardrailTripwireTriggered",
         "RunInputQueue",
         "TaskStep",
         "Context",
