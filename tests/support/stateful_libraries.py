@@ -98,7 +98,8 @@ def ask_openai(plan, tools=None, messages=None):
 
 
 def function_agent(tools=TOOLS, **options):
-    def clerk(plan):
+    def clerk(plan, history):
+        history.append(plan)
         return ask_openai(plan, journaled_tools(tools))
 
     return FunctionAgent(clerk, **options)
