@@ -44,7 +44,8 @@ def _without_message(chat: Chat, typed: str | None) -> Chat:
     if typed is None or not chat.rows:
         return chat
     first, *rest = chat.rows
-    if first.kind != "person" or first.note or first.attachments or first.text.split() != typed.split():
+    says_more = first.note or first.remark or first.attachments
+    if first.kind != "person" or says_more or first.text.split() != typed.split():
         return chat
     return replace(chat, rows=(replace(first, asked=True), *rest))
 

@@ -22,7 +22,7 @@ from agentbook.adapters.any_library import matching
 from agentbook.base.ids import CELL_REQUEST
 from agentbook.testing import assert_replays
 from agentbook.views import words
-from agentbook.views.chat import display, transcript
+from agentbook.views.chat import display, exchanges, transcript
 from agentbook.views.run_facts import RunFacts
 
 ASK, HALF = "Refund order 42.", "Only half."
@@ -155,6 +155,9 @@ def test_a_function_that_keeps_no_history_repeats_no_effect_unasked(desk, kind):
     assert (desk.paid, _remarks(run)) == ([50], [words.HISTORY_GAPS["empty"]])
     assert words.HISTORY_GAPS["empty"] in display.render_html(run.chat)
     assert words.HISTORY_GAPS["empty"] in display.render_text(run.chat)
+    message = run.inputs()[-1].request_id
+    below_cell = exchanges.exchange_of(run.chat, message, typed="Make sure that I get my money.").chat
+    assert [row.asked for row in below_cell.rows if row.remark] == [False]
 
 
 def test_a_function_that_keeps_its_history_needs_no_approval_for_a_further_effect(desk):
