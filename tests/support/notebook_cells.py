@@ -92,11 +92,14 @@ def in_ipython(sequences: list[list[str]]) -> list[list[list[str | None]]]:
 
 def _execute(cells: list[str]) -> list[tuple[str, str | None]]:
     from IPython.core.interactiveshell import InteractiveShell
+    from traitlets.config import Config
 
+    # The thread that saves the history would outlive the profile's folder, and print its error among the results.
+    config = Config(HistoryManager={"enabled": False})
     results = []
     with tempfile.TemporaryDirectory() as profile, tempfile.TemporaryDirectory() as folder:
         os.chdir(folder)
-        shell = InteractiveShell.instance(ipython_dir=profile)
+        shell = InteractiveShell.instance(ipython_dir=profile, config=config)
         shell.displayhook.write_output_prompt = lambda: None
         shell.display_formatter.formatters["text/plain"].pprint = False
         shell.showtraceback = shell.showsyntaxerror = lambda *_, **__: None
