@@ -1,4 +1,4 @@
-"""The ``check-deploy`` command, which prints the predictions of `agents/worker/deploy_check.py` for the open runs."""
+"""The ``check-deploy`` command, which prints the predictions of `reuse/deploy_check.py` for the open runs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from rich.console import Console
 from rich.progress import track
 
 from agentbook.agents.authoring.runnables import prepare
-from agentbook.agents.worker.deploy_check import Prediction, predict
 from agentbook.agents.worker.who_executes_a_run import KnownCode
 from agentbook.base.errors import ConfigError, JournalError
 from agentbook.book.runtime.loop_thread import call_on_user_loop
@@ -23,6 +22,7 @@ from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
+from agentbook.reuse.deploy_check import Prediction, predict
 from agentbook.views.words import plural
 
 

@@ -14,7 +14,6 @@ from urllib.parse import quote
 from fastapi.concurrency import run_in_threadpool
 
 from agentbook.agents.authoring import WorkflowFunction
-from agentbook.agents.worker.forks import ForkChange
 from agentbook.base import codec
 from agentbook.base.errors import ConfigError, InvalidInput, NotFound, RunNotFound, UsageError
 from agentbook.base.ids import check_any_run_id, root_of
@@ -33,6 +32,7 @@ from agentbook.durable.runs.pending import Waiting, list_pending, waiting_in
 from agentbook.gateway import bodies
 from agentbook.gateway.bodies import InputState, JournalPage, Pending, RunPage, RunState
 from agentbook.jetstream.client.connection import Connection
+from agentbook.reuse.forks import ForkChange
 
 T = TypeVar("T")
 P = ParamSpec("P")

@@ -10,7 +10,6 @@ from concurrent.futures import Future
 from IPython.core.error import UsageError as MagicError
 from rich.console import Console
 
-from agentbook.agents.worker.tries import EARLIER_TRY
 from agentbook.base import codec
 from agentbook.base.errors import AgentbookError, UsageError
 from agentbook.base.ids import OPENING
@@ -26,6 +25,7 @@ from agentbook.durable.runs.pending import ASKING
 from agentbook.notebook.cell_messages import has_moved_on
 from agentbook.notebook.laboratory import laboratory
 from agentbook.notebook.widgets import RunCard
+from agentbook.reuse.tries import EARLIER_TRY
 from agentbook.views.run_head import AT_WORK
 from agentbook.views.untrusted_text import sentence
 

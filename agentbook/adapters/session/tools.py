@@ -20,7 +20,6 @@ from agentbook.adapters.calls import (
 )
 from agentbook.adapters.session.recording import SessionRecording
 from agentbook.adapters.session.steps import SessionSteps, Work
-from agentbook.agents.worker.copying import reviewer_note
 from agentbook.agents.worker.event_loops import enter_run, within_run
 from agentbook.base import codec
 from agentbook.base.errors import (
@@ -52,6 +51,7 @@ from agentbook.durable.journal.records import (
 )
 from agentbook.durable.journal.repeated_calls import UNSEEN
 from agentbook.models.plain_values import as_json
+from agentbook.reuse.copying import reviewer_note
 
 
 class SessionTools:

@@ -6,7 +6,6 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from agentbook.agents.worker.forks import RunScope
 from agentbook.agents.worker.turn import Turn
 from agentbook.durable.journal.reader import FoldCache
 from agentbook.durable.journal.redaction import Redactor
@@ -14,6 +13,7 @@ from agentbook.durable.runs.engine import Engine
 from agentbook.durable.runs.snapshots import Fork
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.outages import be_patient
+from agentbook.reuse.forks import RunScope
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,6 @@ from typing import cast
 from pydantic import JsonValue
 
 from agentbook.agents.authoring.agents import Agent, may_be_unsafe
-from agentbook.agents.worker.copying import copier_of
 from agentbook.base import codec
 from agentbook.base.errors import UsageError
 from agentbook.durable.calls.named import step_functions
@@ -24,6 +23,7 @@ from agentbook.models import AssistantMessage, Message, ModelRequest, ToolMessag
 from agentbook.models.context_window import REMOVED, KeepRecent, paired
 from agentbook.models.messages import restored, stored
 from agentbook.models.plain_values import as_read, readable
+from agentbook.reuse.copying import copier_of
 
 
 async def edited_history(agent: Agent, journal: TurnJournal, messages: list[Message], *, live: bool) -> list[Message]:

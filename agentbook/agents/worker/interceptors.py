@@ -8,12 +8,7 @@ from typing import TypeVar, cast
 
 from pydantic import JsonValue
 
-from agentbook.agents.worker.forks import ForkInterceptor, has_had_effect
-from agentbook.agents.worker.originals import Original
-from agentbook.agents.worker.tries import TryInterceptor
-from agentbook.agents.worker.try_ledger import Ledger, Progress
 from agentbook.base.ids import root_of
-from agentbook.durable.calls.call_code import TurnCode
 from agentbook.durable.calls.gate import AskApproval, Decision, Interceptor, NewCall, NewStep, refuse_new_call
 from agentbook.durable.journal import state_store
 from agentbook.durable.journal.fenced_writer import Writer
@@ -23,6 +18,11 @@ from agentbook.history.stored_calls import read_histories
 from agentbook.jetstream.client.connection import Connection
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.models.model import current_answering
+from agentbook.reuse.call_code import TurnCode
+from agentbook.reuse.forks import ForkInterceptor, has_had_effect
+from agentbook.reuse.originals import Original
+from agentbook.reuse.tries import TryInterceptor
+from agentbook.reuse.try_ledger import Ledger, Progress
 
 Calls = TypeVar("Calls", bound=Original)
 

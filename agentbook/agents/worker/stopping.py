@@ -7,14 +7,14 @@ unknown outcome is reconciled, reported or halts the run. The stop only keeps fu
 
 from __future__ import annotations
 
-from agentbook.agents.worker.copying import copier_of
-from agentbook.agents.worker.originals import OriginalStop
 from agentbook.agents.worker.turn import Turn
 from agentbook.base.errors import InputsQueued, ToolError
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.journal.records import Stopped
 from agentbook.durable.journal.unknown_outcomes import may_have_happened_in, start_of
 from agentbook.durable.runs.snapshots import StopRequest
+from agentbook.reuse.copying import copier_of
+from agentbook.reuse.originals import OriginalStop
 
 
 def original_stop(journal: TurnJournal) -> OriginalStop | None:

@@ -40,7 +40,6 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.base.halt_messages import WithoutMessages
-from agentbook.durable.calls.call_code import TurnCode
 from agentbook.durable.calls.journal_services import JournalServices
 from agentbook.durable.calls.named.tool_context import ToolContext
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
@@ -59,6 +58,7 @@ from agentbook.durable.runs.liveness import superseded
 from agentbook.durable.runs.rollback_flag import SagaMark
 from agentbook.durable.runs.snapshots import RunSnapshot, StepSnapshot
 from agentbook.durable.runs.timers import now_of
+from agentbook.reuse.call_code import TurnCode
 
 
 class TurnState:

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from datetime import datetime, timedelta
 
-from agentbook.agents.worker.copying import copier_of
-from agentbook.agents.worker.originals import input_place
 from agentbook.agents.worker.turn_claim import TurnClaim
 from agentbook.base.errors import InputsQueued
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
@@ -16,6 +14,8 @@ from agentbook.durable.journal.records import Wait
 from agentbook.durable.runs.inputs import MODES, Placed, Placement, queued, recorded, submit
 from agentbook.durable.runs.snapshots import StopRequest
 from agentbook.durable.runs.wake_conditions import instant, modes_of
+from agentbook.reuse.copying import copier_of
+from agentbook.reuse.originals import input_place
 
 
 class TurnInputs:

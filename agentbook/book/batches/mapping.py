@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from agentbook.agents.authoring import Runnable
 from agentbook.agents.authoring.runnables import prepare
 from agentbook.agents.worker.event_loops import within_run
-from agentbook.agents.worker.forks import fork_of_nothing, refuse_in_fork
 from agentbook.agents.worker.who_executes_a_run import Started
 from agentbook.base import codec, system
 from agentbook.base.concurrency import for_each
@@ -51,6 +50,7 @@ from agentbook.durable.runs.timers import now_of
 from agentbook.durable.runs.wake_conditions import later
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.outages import be_patient
+from agentbook.reuse.forks import fork_of_nothing, refuse_in_fork
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -18,7 +18,6 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
 
 from agentbook.agents.worker.cell_run import EndedCell, HeldCell
-from agentbook.agents.worker.forks import RunScope, refuse_in_fork
 from agentbook.base.errors import ConfigError, HeldElsewhere, JournalError, ResumeHalt, RollingBack, RunHalted
 from agentbook.base.ids import check_run_id
 from agentbook.base.notices import notify
@@ -46,6 +45,7 @@ from agentbook.durable.journal.records import Mismatch, Replay, timestamp
 from agentbook.durable.runs.control import until_free
 from agentbook.durable.runs.pending import Waiting
 from agentbook.history.stored_calls import advice_with_positions, show_positions
+from agentbook.reuse.forks import RunScope, refuse_in_fork
 
 if TYPE_CHECKING:
     from agentbook import Book

@@ -12,11 +12,11 @@ from typing import Any, Literal, Self, cast
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 from pydantic_core import PydanticCustomError
 
-from agentbook.agents.worker.forks import ForkChange
 from agentbook.base.errors import ConfigError, UsageError
 from agentbook.book.commands.typed_answers import TypedText, json_or_text
 from agentbook.durable.runs.budgets import Budget
 from agentbook.durable.runs.pending import WaitingKind
+from agentbook.reuse.forks import ForkChange
 
 ResumableStatus = Literal["running", "waiting", "halted", "rolling_back"]
 ResumeReason = Literal[WaitingKind, "interrupted"]

@@ -1,4 +1,4 @@
-"""The command that starts a fork of a run or of an exported file. `agents/worker/forks.py` decides its calls."""
+"""The command that starts a fork of a run or of an exported file. `reuse/forks.py` decides its calls."""
 
 from __future__ import annotations
 
@@ -10,9 +10,6 @@ from pydantic import JsonValue
 
 from agentbook import views
 from agentbook.agents.authoring import Handler, Runnable
-from agentbook.agents.worker import originals
-from agentbook.agents.worker.forks import NO_VALUE, ForkChange, fork_id, fork_of_nothing
-from agentbook.agents.worker.originals import Original
 from agentbook.agents.worker.who_executes_a_run import Started
 from agentbook.base import codec
 from agentbook.base.errors import JournalError, UsageError
@@ -38,6 +35,9 @@ from agentbook.durable.runs.timers import now_of
 from agentbook.history.calls import Call
 from agentbook.history.run_history import History
 from agentbook.history.story import call_tree
+from agentbook.reuse import originals
+from agentbook.reuse.forks import NO_VALUE, ForkChange, fork_id, fork_of_nothing
+from agentbook.reuse.originals import Original
 
 
 async def fork(

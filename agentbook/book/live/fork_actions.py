@@ -9,8 +9,6 @@ from typing import Any, cast
 
 from pydantic import JsonValue
 
-from agentbook.agents.worker.forks import ForkChange, fork_id
-from agentbook.agents.worker.originals import check_point
 from agentbook.base import codec
 from agentbook.base.errors import UsageError
 from agentbook.base.ids import try_number
@@ -24,6 +22,8 @@ from agentbook.history.calls import Call
 from agentbook.history.exchanges import by_message, counterpart
 from agentbook.models.files import Attachment
 from agentbook.models.plain_values import as_json, of_stored, placeholder, without_attachments
+from agentbook.reuse.forks import ForkChange, fork_id
+from agentbook.reuse.originals import check_point
 from agentbook.views.card import Frame
 from agentbook.views.chat import forms
 from agentbook.views.messages import Message, to_json

@@ -12,7 +12,6 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from agentbook.agents.worker.try_ledger import code_of
 from agentbook.base import system
 from agentbook.base.errors import JournalUnavailable
 from agentbook.book import Book
@@ -21,6 +20,7 @@ from agentbook.book.live.followers import LiveChat, LiveRun, LiveTimeline, LiveV
 from agentbook.book.live.graph_presenter import GraphPresenter
 from agentbook.book.live.timeline_presenter import TimelinePresenter
 from agentbook.history.calls import Call
+from agentbook.reuse.try_ledger import code_of
 from agentbook.views import dashboard
 from agentbook.views.card import Frame
 from agentbook.views.chat import display as chat_display

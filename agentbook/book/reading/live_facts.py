@@ -14,10 +14,7 @@ from typing import TYPE_CHECKING, cast
 from pydantic import JsonValue
 
 from agentbook import views
-from agentbook.agents.worker.forks import FOR_REAL
 from agentbook.agents.worker.interceptors import load_calls
-from agentbook.agents.worker.originals import Original
-from agentbook.agents.worker.tries import EARLIER_TRY
 from agentbook.base.codec import schemas
 from agentbook.base.halt_messages import dropped_messages, how_to_drop_messages, how_to_resume
 from agentbook.base.notices import printable, what_happened
@@ -33,6 +30,9 @@ from agentbook.durable.runs.pending import Waiting, waiting_in
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.stored_calls import with_positions
 from agentbook.jetstream.client.connection import Connection
+from agentbook.reuse.forks import FOR_REAL
+from agentbook.reuse.originals import Original
+from agentbook.reuse.tries import EARLIER_TRY
 from agentbook.views.untrusted_text import prose, visible
 from agentbook.views.words import HELD_BY_TRY, LARGE_INPUT, input_status, instant, still_waits
 

@@ -1,6 +1,6 @@
 """Compare the current code with a recorded run, for `agentbook.testing.assert_replays`.
 
-Each turn gets a dry run (`agents/worker/dry_run.py`), as if its worker had died just before the turn's last record.
+Each turn gets a dry run (`reuse/dry_run.py`), as if its worker had died just before the turn's last record.
 Code that still matches makes no new call, and ends the turn in the same way.
 """
 
@@ -17,8 +17,6 @@ from typing import Literal, NamedTuple
 from pydantic import JsonValue
 
 from agentbook.agents.authoring import Agent, BaseAgent, Runnable, SubAgent
-from agentbook.agents.worker.dry_run import DryRun
-from agentbook.agents.worker.scratch_book import FIRST_WRITE, ScratchBook
 from agentbook.base import codec
 from agentbook.base.clock import SettableClock
 from agentbook.base.errors import ConfigError, NotRecorded, ReplayMismatch
@@ -35,6 +33,8 @@ from agentbook.history.run_history import History
 from agentbook.jetstream.client.refusals import Stored
 from agentbook.jetstream.client.streams import Names
 from agentbook.models.model import ask, requesting_for
+from agentbook.reuse.dry_run import DryRun
+from agentbook.reuse.scratch_book import FIRST_WRITE, ScratchBook
 from agentbook.views.untrusted_text import clipped
 
 _Woken = Literal["timer", "input"] | None

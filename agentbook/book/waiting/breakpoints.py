@@ -21,7 +21,6 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from agentbook.agents.worker.event_loops import within_run
-from agentbook.agents.worker.forks import RunScope, detached_run
 from agentbook.base import system
 from agentbook.base.ids import root_of
 from agentbook.base.notices import PREFIX, notify
@@ -32,6 +31,7 @@ from agentbook.book.waiting.front_end import END_OF_INPUT, KernelCell, Terminal,
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.debugging import debugged_time
 from agentbook.durable.calls.scopes import Scope
+from agentbook.reuse.forks import RunScope, detached_run
 
 log = logging.getLogger(__name__)
 

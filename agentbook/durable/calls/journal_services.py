@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from agentbook.durable.calls import gate
-from agentbook.durable.calls.call_code import TurnCode
 from agentbook.durable.calls.call_previews import PreviewPort
 from agentbook.durable.calls.model_concurrency import ModelSlots
 from agentbook.durable.calls.step_roles import TallyPort
@@ -15,6 +14,7 @@ from agentbook.durable.calls.tool_call_types import Answers, CodeHost, ToolConte
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.records import Replay, StepAttempt, ToolIntent
 from agentbook.durable.journal.repeated_calls import EarlierCall
+from agentbook.reuse.call_code import TurnCode
 
 MakeToolContext = Callable[[str, str, Replay], ToolContextPort]
 

@@ -9,9 +9,9 @@ from support.stateful_agents import note, note_taker, recall, stored_bytes
 
 import agentbook
 from agentbook import Agent, ConfigError, RunHalted, ToolCall, ValueNotJournalable, handler, tool
-from agentbook.agents.worker.dry_run import DryRun
-from agentbook.agents.worker.scratch_book import Overlay
 from agentbook.durable.journal.records import Pause
+from agentbook.reuse.dry_run import DryRun
+from agentbook.reuse.scratch_book import Overlay
 from agentbook.testing import assert_replays
 
 

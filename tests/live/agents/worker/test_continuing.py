@@ -15,7 +15,6 @@ from support.processes import wait_until
 
 from agentbook import Agent, ToolCall, crashlab, handler, tool
 from agentbook.agents.worker import worker
-from agentbook.agents.worker.forks import ForkChange
 from agentbook.agents.worker.time_limits import Stopwatch, end_if_overdue
 from agentbook.base import failpoints
 from agentbook.base.errors import LimitReached, RunCancelledError
@@ -28,6 +27,7 @@ from agentbook.durable.runs.events import decode
 from agentbook.durable.runs.timers import now_of
 from agentbook.durable.runs.transitions import continued_in_place
 from agentbook.jetstream.client.streams import HISTORY, JOURNAL, RUNS, TASKS
+from agentbook.reuse.forks import ForkChange
 
 TURNS = 6
 

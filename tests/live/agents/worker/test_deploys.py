@@ -33,11 +33,11 @@ from agentbook import (
     tool,
     workflow,
 )
-from agentbook.agents.worker.deploy_check import predict
 from agentbook.agents.worker.who_executes_a_run import KnownCode
 from agentbook.book.monitoring.diagnosis import examine_runs
 from agentbook.book.runtime.code_loading import load_source
 from agentbook.jetstream.client.streams import HISTORY, INPUTS, JOURNAL, MEMO, RUNS
+from agentbook.reuse.deploy_check import predict
 
 effects: list[object] = []
 

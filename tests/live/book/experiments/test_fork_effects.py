@@ -30,8 +30,8 @@ from agentbook import (
     tool,
     workflow,
 )
-from agentbook.agents.worker.forks import fork_of_nothing
 from agentbook.base.errors import AgentbookError, RunWaiting
+from agentbook.reuse.forks import fork_of_nothing
 
 pytestmark = pytest.mark.filterwarnings("ignore:Fork .* made no new call")
 

@@ -17,11 +17,11 @@ from support.tiers import EXHAUSTIVE
 import agentbook
 from agentbook import Agent, Budget, ModelReply, ScriptedModel, ToolCall, crashlab, handler, tool, workflow
 from agentbook.agents.authoring.agents import RemoteAgent
-from agentbook.agents.worker.forks import ForkChange
 from agentbook.base.errors import ConfigError, OperationRejected, RunCancelledError, RunHalted, SagaAborted, UsageError
 from agentbook.base.notices import AgentbookWarning
 from agentbook.book.forks import forking
 from agentbook.book.waiting import waiting_reasons
+from agentbook.reuse.forks import ForkChange
 
 ANSWER = "refunded 900, mailed"
 CHEAPER = {"at": "find_order", "value": {"status": "late", "cents": 5}}

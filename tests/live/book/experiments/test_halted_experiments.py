@@ -5,9 +5,9 @@ from pydantic_evals import Case, Dataset
 from support.deadlines import DEADLINE
 
 from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool
-from agentbook.agents.worker.forks import ForkChange
 from agentbook.base.errors import RunHalted
 from agentbook.book.forks import forking
+from agentbook.reuse.forks import ForkChange
 
 pytestmark = [pytest.mark.anyio]
 

@@ -8,8 +8,8 @@ from types import ModuleType
 
 import pytest
 
-from agentbook.durable.calls.call_code import TurnCode
 from agentbook.durable.calls.provenance import edits_between, provenance_of
+from agentbook.reuse.call_code import TurnCode
 
 NOTEBOOK = '''
 import functools, math

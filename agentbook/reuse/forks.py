@@ -14,10 +14,6 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
-from agentbook.agents.worker import originals
-from agentbook.agents.worker.copying import DIVERGED, WAITS, Copier
-from agentbook.agents.worker.originals import EDITED, Original, journal_of
-from agentbook.agents.worker.try_ledger import Progress
 from agentbook.base import codec
 from agentbook.base.errors import ConfigError, UsageError
 from agentbook.base.ids import root_of, text_token
@@ -39,6 +35,10 @@ from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs.budgets import Budget
 from agentbook.durable.runs.snapshots import Fork
 from agentbook.history.calls import Call
+from agentbook.reuse import originals
+from agentbook.reuse.copying import DIVERGED, WAITS, Copier
+from agentbook.reuse.originals import EDITED, Original, journal_of
+from agentbook.reuse.try_ledger import Progress
 
 PRETEND = "pretend"
 """The `Call.source` of a call that returned a value from ``pretend=``."""

@@ -12,8 +12,6 @@ from functools import partial
 from typing import Literal
 
 from agentbook.agents.authoring import Runnable
-from agentbook.agents.worker.dry_run import DryRun
-from agentbook.agents.worker.scratch_book import FIRST_WRITE, Overlay
 from agentbook.agents.worker.who_executes_a_run import KnownCode, has_version
 from agentbook.base.errors import (
     AgentbookError,
@@ -34,6 +32,8 @@ from agentbook.durable.runs import answers, storage
 from agentbook.durable.runs.pending import waiting_in
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
+from agentbook.reuse.dry_run import DryRun
+from agentbook.reuse.scratch_book import FIRST_WRITE, Overlay
 
 Outlook = Literal["continues", "asks", "pinned", "skipped", "halts", "unchecked"]
 

@@ -9,8 +9,6 @@ from typing import Any, cast
 
 from pydantic import JsonValue
 
-from agentbook.agents.worker import originals
-from agentbook.agents.worker.originals import EDITED, Original, OriginalCall, Signature, journal_of, place_of
 from agentbook.base import codec
 from agentbook.base.codec.exceptions import error_from_stored
 from agentbook.base.errors import OutcomeUnknown, ToolError
@@ -22,6 +20,8 @@ from agentbook.durable.journal.approval_requests import approval_id, changed_arg
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.fenced_writer import Place, Writer
 from agentbook.durable.journal.fold import Fold
+from agentbook.reuse import originals
+from agentbook.reuse.originals import EDITED, Original, OriginalCall, Signature, journal_of, place_of
 
 WAITS = ("question", "sleep")
 

@@ -7,13 +7,13 @@ from typing import cast
 
 from pydantic import JsonValue
 
-from agentbook.agents.worker.originals import OriginalCall
 from agentbook.base import codec
 from agentbook.base.codec.exceptions import error_to_stored
 from agentbook.durable.calls.gate import NewCall, NewStep, Use
 from agentbook.durable.journal.records import Finding
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.tool_results import error_info
+from agentbook.reuse.originals import OriginalCall
 
 
 class Comparison:

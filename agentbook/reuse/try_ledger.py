@@ -14,8 +14,6 @@ from typing import Any, Literal, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue
 
-from agentbook.agents.worker import originals
-from agentbook.agents.worker.originals import Original, OriginalCall, Signature, journal_of
 from agentbook.base import codec
 from agentbook.base.ids import CELL_REQUEST, root_of
 from agentbook.base.state.values import StoredValue
@@ -26,6 +24,8 @@ from agentbook.history.calls import Call
 from agentbook.history.exchanges import is_follow_up
 from agentbook.history.run_history import History
 from agentbook.models.messages import FINAL_ANSWER
+from agentbook.reuse import originals
+from agentbook.reuse.originals import Original, OriginalCall, Signature, journal_of
 
 Kind = Literal["reply", "read", "write", "keyed", "compound", "unsafe", "decision"]
 """What a call does, as far as tries are concerned.

@@ -1,6 +1,6 @@
 """The decision about a new effect of edited code, whose earlier versions have had effects too.
 
-A `journaled` block (`adapters/any_library/matching.py`) and a try (`agents/worker/tries.py`) keep their earlier calls
+A `journaled` block (`adapters/any_library/matching.py`) and a try (`reuse/tries.py`) keep their earlier calls
 in different places, and both decide here. An earlier effect is *unmatched* until the present code has made an equal
 call. **No effect starts unasked while an earlier one is unmatched**, because it may be that one in other words.
 

@@ -15,21 +15,12 @@ from typing import Any
 from pydantic import JsonValue
 
 from agentbook.agents.authoring import BaseAgent
-from agentbook.agents.worker import originals
 from agentbook.agents.worker.attempt import attempt
-from agentbook.agents.worker.copying import DIVERGED, WAITS, Copier, use_of
-from agentbook.agents.worker.dry_run import DryRun
 from agentbook.agents.worker.event_loops import enter_run
-from agentbook.agents.worker.originals import OriginalCall, journal_of, place_of
-from agentbook.agents.worker.rereading import Comparison
-from agentbook.agents.worker.scratch_book import Overlay
 from agentbook.agents.worker.sub_agents import ChildRuns
-from agentbook.agents.worker.tries import DATA
-from agentbook.agents.worker.try_ledger import asking_calls, code_of, effects_in
 from agentbook.base import codec
 from agentbook.base.errors import CancelSignal, ModelError, Signal
 from agentbook.base.ids import OPENING
-from agentbook.durable.calls.call_code import TurnCode
 from agentbook.durable.calls.gate import Decision, NewCall, NewStep, Reread, Use, refuse_new_call
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.rereads import Checking, WhyNotRun
@@ -46,6 +37,15 @@ from agentbook.history.run_history import History
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.streams import PAYLOADS
 from agentbook.models.messages import FINAL_ANSWER
+from agentbook.reuse import originals
+from agentbook.reuse.call_code import TurnCode
+from agentbook.reuse.copying import DIVERGED, WAITS, Copier, use_of
+from agentbook.reuse.dry_run import DryRun
+from agentbook.reuse.originals import OriginalCall, journal_of, place_of
+from agentbook.reuse.rereading import Comparison
+from agentbook.reuse.scratch_book import Overlay
+from agentbook.reuse.tries import DATA
+from agentbook.reuse.try_ledger import asking_calls, code_of, effects_in
 
 _CLEANUP_SECONDS = 1.0
 

@@ -18,7 +18,6 @@ from agentbook.agents.worker.attempt import attempt
 from agentbook.agents.worker.event_loops import enter_run
 from agentbook.agents.worker.interceptors import EarlierRuns
 from agentbook.agents.worker.registry import registration_of, sub_agents_of
-from agentbook.agents.worker.scratch_book import ScratchBook
 from agentbook.agents.worker.turn import Turn
 from agentbook.agents.worker.turn_claim import TurnClaim
 from agentbook.agents.worker.turn_task import ReplayLog, TurnTask
@@ -30,6 +29,7 @@ from agentbook.durable.journal.reader import FoldCache
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.reuse.scratch_book import ScratchBook
 
 _PATIENCE = 1.0
 """Seconds for a replay to catch up in its other tasks, once one of its calls is held."""

@@ -16,20 +16,20 @@ from typing import Any
 
 from pydantic import JsonValue
 
-from agentbook.agents.worker.copying import DIVERGED, WAITS, Copier, use_of
-from agentbook.agents.worker.originals import OriginalCall, journal_of, place_of
-from agentbook.agents.worker.rereading import Comparison
-from agentbook.agents.worker.try_ledger import EFFECTS, EarlierCall, Ledger, Progress, Veto
 from agentbook.base import codec
 from agentbook.base.ids import try_number
 from agentbook.base.notices import notify
-from agentbook.durable.calls.call_code import TurnCode
-from agentbook.durable.calls.earlier_effects import EarlierEffect, NewEffect, decide_effect
 from agentbook.durable.calls.gate import AskApproval, Decision, NewCall, NewStep, Reread, Use, refuse_new_call
 from agentbook.durable.calls.rereads import RESULT, VARYING, why_kept
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.models.messages import FINAL_ANSWER
+from agentbook.reuse.call_code import TurnCode
+from agentbook.reuse.copying import DIVERGED, WAITS, Copier, use_of
+from agentbook.reuse.earlier_effects import EarlierEffect, NewEffect, decide_effect
+from agentbook.reuse.originals import OriginalCall, journal_of, place_of
+from agentbook.reuse.rereading import Comparison
+from agentbook.reuse.try_ledger import EFFECTS, EarlierCall, Ledger, Progress, Veto
 
 log = logging.getLogger(__name__)
 
