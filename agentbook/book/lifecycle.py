@@ -46,6 +46,7 @@ from agentbook.jetstream.server.copy_detection import copy_in
 from agentbook.jetstream.server.embedded import Lease
 from agentbook.jetstream.server.folder import Folder
 from agentbook.models.model import current_answering
+from agentbook.reuse.earlier_runs import EarlierRuns
 from agentbook.views.untrusted_text import gist, visible
 
 if TYPE_CHECKING:
@@ -128,7 +129,7 @@ class Lifecycle:
         book_id = new_claim_id()
         name = f"{process_kind()} {os.getpid()}"
         engine = Engine(connection, settings, on_end=seal_ended)
-        loops = Loops(connection, user_connection, self._user.loop, book_id, redactor, engine=engine)
+        loops = Loops(connection, user_connection, self._user.loop, book_id, redactor, EarlierRuns, engine=engine)
         return Core(
             id=book_id,
             name=name,

@@ -16,7 +16,6 @@ from pydantic import JsonValue
 
 from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.worker.attempt import attempt
-from agentbook.agents.worker.event_loops import enter_run
 from agentbook.agents.worker.sub_agents import ChildRuns
 from agentbook.base import codec
 from agentbook.base.errors import CancelSignal, ModelError, Signal
@@ -136,7 +135,7 @@ class Check(DryRun):
 
     async def execute(self) -> None:
         """Execute turns until the exchange is answered, or something differs."""
-        enter_run("", self.run.run, self.run.fork)
+        self._enter_run()
         runs = ChildRuns(self._connection)  # they advance without an engine
         self.run = await runs.begin(self.run)
         with Checking():

@@ -13,10 +13,8 @@ from agentbook.base import codec
 from agentbook.base.codec.exceptions import error_from_stored
 from agentbook.base.errors import OutcomeUnknown, ToolError
 from agentbook.base.ids import call_key, outside_key, root_of, step_key
-from agentbook.durable.calls.approval_edits import note_about
 from agentbook.durable.calls.gate import NewCall, NewStep, Use
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
-from agentbook.durable.journal.approval_requests import approval_id, changed_arguments
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.fenced_writer import Place, Writer
 from agentbook.durable.journal.fold import Fold
@@ -35,17 +33,10 @@ def copier_of(journal: TurnJournal) -> Copier | None:
     return copies if isinstance(copies, Copier) else None
 
 
-def reviewer_note(journal: TurnJournal, key: str) -> str:
-    """Return the note about a tool call's edited arguments, also if the call was copied."""
-    changes = changed_arguments(journal.writer.fold.facts.answers.get(approval_id(key)))
-    copier = copier_of(journal)
-    if not changes and copier is not None:
-        changes = copier.copied_changes(key)
-    return note_about(changes)
-
-
 class Copier:
     """Matches the calls of one journal with its original's. After a crash, its records show which ones it has used.
+
+    Each subclass decides about calls, which makes it a `CopiesPort`.
 
     Attributes:
         stop: the stop that ended this turn of the original, if the turn precedes the point.
@@ -73,8 +64,10 @@ class Copier:
 
     @property
     def has_inputs(self) -> bool:
-        """False if `inputs` has no message for any place."""
         return self._original.has_inputs
+
+    def inputs_at(self, iteration: int, position: int, before: str | None, *, diverged: bool) -> list[dict[str, Any]]:
+        return self.inputs(originals.input_place(iteration, position, before), diverged=diverged)
 
     def inputs(self, where: str, *, diverged: bool) -> list[dict[str, Any]]:
         """Return the messages that the original read at a place: before the point, or until a model is asked again."""
@@ -99,12 +92,11 @@ class Copier:
         return self._original.changes_by_source.get(source or "", {})
 
     def hook_result(self, length: int) -> JsonValue:
-        """Return the `HistoryEdited.value` for a conversation of this length, or None to call the history hook."""
         del length
         return None
 
     def note_inputs(self, request_ids: Iterable[str]) -> None:
-        """Learn of the messages that have joined the conversation."""
+        del request_ids
 
     def is_before_point(self, iteration: int) -> bool:
         """Return True if the point is in a later turn of this journal."""

@@ -16,7 +16,6 @@ from typing import NamedTuple
 from agentbook.agents.authoring import Runnable
 from agentbook.agents.worker.attempt import attempt
 from agentbook.agents.worker.event_loops import enter_run
-from agentbook.agents.worker.interceptors import EarlierRuns
 from agentbook.agents.worker.registry import registration_of, sub_agents_of
 from agentbook.agents.worker.turn import Turn
 from agentbook.agents.worker.turn_claim import TurnClaim
@@ -29,6 +28,7 @@ from agentbook.durable.journal.reader import FoldCache
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.reuse.earlier_runs import EarlierRuns
 from agentbook.reuse.scratch_book import ScratchBook
 
 _PATIENCE = 1.0
@@ -75,7 +75,7 @@ class DryRun:
             is_conclusive: once a call is held, returns True if the other tasks need no time to catch up.
         """
         turn = await self._new_turn()
-        enter_run("", self.run.run, self.run.fork)
+        self._enter_run()
         work = asyncio.create_task(attempt(turn, self._call_code))
         try:
             await self._until_settled(work, is_conclusive)
@@ -87,6 +87,10 @@ class DryRun:
             work.cancel()
             await asyncio.wait([work], timeout=_PATIENCE)
             work.add_done_callback(lambda _: work.cancelled() or work.exception())
+
+    def _enter_run(self) -> None:
+        enter_run("", self.run.run)
+        self.earlier.enter(self.run)
 
     async def _new_turn(self) -> Turn:
         step = self.run.step
@@ -103,7 +107,7 @@ class DryRun:
         )
         limits = Limits(restart_limit=None, max_calls=self._connection.settings.max_calls)
         run_input = await storage.input_of(self._connection, self.run)
-        task = TurnTask(request, limits, self.run, run_input, step.woken, step.stop, self.log, self.earlier)
+        task = TurnTask(request, limits, self.run, run_input, step.woken, step.stop, self.log, reuse=self.earlier)
         return Turn(task, TurnClaim(self._connection, self.cache, self._redactor), make_sub_agents=sub_agents_of)
 
     async def _call_code(self, turn: Turn) -> None:

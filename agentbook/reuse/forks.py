@@ -20,15 +20,16 @@ from agentbook.base.ids import root_of, text_token
 from agentbook.durable.calls.gate import (
     AskApproval,
     Decision,
-    ForkDiverged,
+    Diverged,
     Halt,
     NewCall,
     NewStep,
     Use,
     refuse_new_call,
 )
+from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.rereads import Checking
-from agentbook.durable.calls.scopes import Scope
+from agentbook.durable.calls.scopes import RunScope
 from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.redaction import Redactor
@@ -78,17 +79,16 @@ class ForkChange:
 
 
 @dataclass(slots=True, eq=False)
-class RunScope(Scope):
-    """Encloses the code of a run, in a worker or in a `book.run` block. `fork` is None for an ordinary run."""
+class ForkScope(RunScope):
+    """Encloses the code of a fork."""
 
-    run: str
-    fork: Fork | None
+    fork: Fork
 
 
 def running_fork() -> tuple[str, Fork] | None:
     """Return the id and settings of the fork whose code is executing, in any book."""
     scope = RunScope.innermost()
-    if scope is None or scope.fork is None:
+    if not isinstance(scope, ForkScope):
         return None
     return scope.run, scope.fork
 
@@ -105,7 +105,7 @@ def detached_context() -> Context:
         context.run(detached_run.set, scope.run)
     running = running_fork()
     if running is not None:
-        context.run(RunScope(*running).enter)
+        context.run(ForkScope(*running).enter)
     if Checking.innermost() is not None:
         context.run(Checking().enter)
     return context
@@ -181,6 +181,10 @@ def ending_note(run: str, fork: Fork, calls: Iterable[Call]) -> str | None:
     )
 
 
+class ForkDiverged(Diverged):
+    """A fork makes a new call before its point."""
+
+
 class ForkInterceptor(Copier):
     """The interceptor of one journal of a fork."""
 
@@ -233,6 +237,14 @@ class ForkInterceptor(Copier):
             f"Run {self._fork.of} made no such call there: the code has changed, or depends on the time or on a race.\n"
             f"Fork it again with your changes, but with an earlier at= or none: book.fork({self._fork.of!r})"
         )
+
+
+def fork_of(journal: TurnJournal) -> ForkInterceptor | None:
+    """Return the interceptor of a fork's journal, or None in any other run."""
+    for interceptor in journal.services.holds:
+        if isinstance(interceptor, ForkInterceptor):
+            return interceptor
+    return None
 
 
 def has_had_effect(fork: Fork, calls: Sequence[Call]) -> bool:

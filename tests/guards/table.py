@@ -478,7 +478,7 @@ GUARDS = (
     ),
     Guard(
         "tries: a try is replaced after its unsafe call",
-        "durable/runs/replacing.py",
+        "reuse/replacing.py",
         "if not is_in_flight or ",
         "if True or ",
         "live/book/test_tries.py::test_a_running_try_is_replaced_after_its_unsafe_call_and_starts_no_other",

@@ -48,6 +48,7 @@ from agentbook.gateway.bridge.remote_turn import (
 )
 from agentbook.jetstream.client.refusals import Ack, Stored, WrongLastSequence
 from agentbook.jetstream.client.streams import HISTORY, Names
+from agentbook.reuse.earlier_runs import EarlierRuns
 from support import perturbed_programs as programs
 from support.agent_hosts import HostedTool, with_pydantic_ai
 from support.perturbed_programs import NEW_TRY, Bank, PaymentFailed, Plan, Script, charge, compiled, current
@@ -304,7 +305,7 @@ class Process:
         """Run the process on a loop of its own. Return how it ended, and the world that it leaves."""
         loop = LeapingLoop()
         loop.set_exception_handler(lambda *_: None)  # a halt leaves tasks whose exceptions are never retrieved
-        self.loops = Loops(self.world, self.world, loop, f"book{len(self.world.stored)}", Redactor())
+        self.loops = Loops(self.world, self.world, loop, f"book{len(self.world.stored)}", Redactor(), EarlierRuns)
         try:
             with patch("time.monotonic", loop.time):
                 return loop.run_until_complete(self._main())

@@ -20,6 +20,7 @@ from agentbook.durable.journal.resolutions import StatedOutcome
 from agentbook.durable.runs import answers, idempotent_start
 from agentbook.durable.runs.liveness import FencedNotice
 from agentbook.durable.runs.timers import now_of
+from agentbook.reuse.earlier_runs import EarlierRuns
 from agentbook.views.run_facts import RefusedWrite
 from support.perturbed_programs import current
 from support.program_hosts import RUN, Process, World
@@ -301,7 +302,9 @@ class InSagaTree(Process):
 
     async def _successor(self):
         successor = InSagaTree(self.world, self.program, self.faults[1:], self.number + 1)
-        successor.loops = Loops(self.world, self.world, self.loops.user_loop, f"book{successor.number}", Redactor())
+        successor.loops = Loops(
+            self.world, self.world, self.loops.user_loop, f"book{successor.number}", Redactor(), EarlierRuns
+        )
         current.set(successor)
         return await successor.run()
 

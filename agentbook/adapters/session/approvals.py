@@ -39,6 +39,7 @@ from agentbook.durable.journal.records import Question
 from agentbook.durable.journal.tool_results import denial_text
 from agentbook.durable.journal.workflow_records import CodeApproval
 from agentbook.models.plain_values import as_json
+from agentbook.reuse.forks import fork_of
 
 
 class SessionApprovals:
@@ -188,7 +189,7 @@ class SessionApprovals:
             await self._steps.record(f"{self._names.local(self._names.peek_call(call))}/approved", None)
 
     async def check_unjournaled(self, call: AdapterCall) -> str | None:
-        is_fork = self._run.journal.services.fork is not None
+        is_fork = fork_of(self._run.journal) is not None
         if is_fork and await self._steps.on_run_loop(intercepted, self._run, "", replace(call, is_journaled=False)):
             raise UsageError(as_steps.UNJOURNALED.format(tool=call.name, run=self._run.id))
         if self.was_asked(call) or await self._steps.on_run_loop(self._repetition, call):

@@ -22,6 +22,7 @@ from agentbook.durable.calls.rereads import Finding, why_kept
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.tool_results import error_info
 from agentbook.models.model import is_replaying
+from agentbook.reuse.forks import fork_of
 
 
 def in_interactive_cell() -> bool:
@@ -64,7 +65,7 @@ class Rereads:
 
     @property
     def is_wanted(self) -> bool:
-        is_copied = is_replaying() or self._steps.run.journal.services.fork is not None
+        is_copied = is_replaying() or fork_of(self._steps.run.journal) is not None
         return (self.is_interactive or self.is_forced) and not is_copied
 
     async def run(self, call: AdapterCall, work: Work[AdapterResult]) -> Reread | None:

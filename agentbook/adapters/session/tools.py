@@ -33,6 +33,7 @@ from agentbook.durable.calls import mismatches
 from agentbook.durable.calls.call_policy import CallPolicy, Reconcile
 from agentbook.durable.calls.call_state import StateScope
 from agentbook.durable.calls.named import step_functions
+from agentbook.durable.calls.positional.approvals import reviewer_note
 from agentbook.durable.calls.provenance import Provenance
 from agentbook.durable.calls.reconcilers import fence_argument
 from agentbook.durable.calls.replay.code_tasks import active_task
@@ -51,7 +52,6 @@ from agentbook.durable.journal.records import (
 )
 from agentbook.durable.journal.repeated_calls import UNSEEN
 from agentbook.models.plain_values import as_json
-from agentbook.reuse.copying import reviewer_note
 
 
 class SessionTools:
@@ -83,7 +83,7 @@ class SessionTools:
         async def as_step() -> object:
             # As in a step, so that an agent in the tool records nothing either.
             if within_run() is None:  # the run has ended
-                enter_run("", self._run.id, None)
+                enter_run("", self._run.id)
             active_task.set(None)
             return await function()
 

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import cast
 
+from agentbook.agents.worker.restart_advice import how_to_restart
 from agentbook.agents.worker.time_limits import in_time
 from agentbook.agents.worker.turn import Turn
 from agentbook.base.errors import (
@@ -27,12 +28,11 @@ from agentbook.base.errors import (
     Signal,
     UsageError,
 )
-from agentbook.base.halt_messages import DETAIL, WithoutMessages, handle_code, how_to_drop_messages, how_to_resume
+from agentbook.base.halt_messages import DETAIL, WithoutMessages, how_to_drop_messages
 from agentbook.durable.calls.holds import halt_for_other_run
 from agentbook.durable.calls.replay.code_tasks import is_cancelled
 from agentbook.durable.journal.error_locations import place_in_user_code
 from agentbook.durable.journal.tool_results import as_written, error_info
-from agentbook.durable.runs.snapshots import BATCH_LABEL, CODE_LABEL, RunSnapshot
 from agentbook.models.model import is_forced
 
 log = logging.getLogger(__name__)
@@ -153,28 +153,6 @@ async def _without_messages(turn: Turn) -> WithoutMessages | None:
         return None
     journal = await turn.journal()
     return journal.writer.fold.unread_inputs()  # all of them, because nothing shows which one caused the error
-
-
-def how_to_restart(root: RunSnapshot, ordinary: str = "") -> str:
-    """Say how a halted run gets its fixed code, as an imperative clause. `book.start` refuses the id of a fork.
-
-    Args:
-        ordinary: another wording for a run that is neither a fork nor a row of a batch.
-    """
-    if CODE_LABEL in root.labels:
-        method = "map" if root.fork is None else "evaluate"
-        again = f"call book.{method}() again with name={root.labels[BATCH_LABEL]!r}"
-        return again if root.as_try else f"{again} and keep_old=True"
-    in_notebook = root.origin is not None
-    if root.driver == "cell" and in_notebook:
-        return ordinary or "run its cell again"
-    if root.fork is None or root.driver == "cell":
-        return ordinary or how_to_resume(root.run, in_notebook=in_notebook)
-    if root.fork.of is None:  # a fork has started it, and no other process may change its code (`Definitions.renew`)
-        return (
-            f"book.register() the new code and call {handle_code(root.run)}.resume() in its own process, or cancel it"
-        )
-    return f"fork run {root.fork.of} again with the id {root.run}, the same change and the new code"
 
 
 def _halts_run(turn: Turn, error: BaseException) -> bool:

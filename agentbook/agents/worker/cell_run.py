@@ -129,7 +129,8 @@ class HeldCell:
         """Await `work` as part of the run. If losing the claim cancels it, raise the `Signal` that says why."""
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"
-        enter_run(self._book, self.run, self.snapshot.fork)
+        enter_run(self._book, self.run)
+        self.turn.task.reuse.enter(self.snapshot)
         self._journal.writer.redactor.activate()
         self._calls.add(task)
         try:
@@ -285,7 +286,7 @@ async def claim_cell(loops: Loops, settings: Settings, worker: str, snapshot: Ru
     )
     limits = Limits(settings.append_deadline, None, settings.max_calls)
     # No `held_elsewhere`: a book takes the run over before claiming, so any claim that came first is older.
-    task = TurnTask(request, limits, snapshot, None)
+    task = TurnTask(request, limits, snapshot, None, reuse=loops.reuse())
     turn = _CellTurn(task, TurnClaim(loops.user, loops.cache, loops.redactor), make_sub_agents=sub_agents_of)
     journal = await turn.journal()
     return HeldCell(turn, journal, await turn.durable_run(), loops.book)

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from agentbook.agents.worker.interceptors import ReusePort
 from agentbook.agents.worker.turn import Turn
+from agentbook.durable.calls.scopes import RunScope
 from agentbook.durable.journal.reader import FoldCache
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs.engine import Engine
-from agentbook.durable.runs.snapshots import Fork
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.outages import be_patient
-from agentbook.reuse.forks import RunScope
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +26,7 @@ class Loops:
 
     Attributes:
         book: The book's id, used for liveness probes.
+        reuse: Creates the port for the turns of one delivery.
         cache: The folds of recently written journals. User loop only.
         waiting: By run id, the turns whose code is suspended in this process. User loop only.
         engine: The book's engine, even if that is not running. Service loop only.
@@ -35,6 +37,7 @@ class Loops:
     user_loop: asyncio.AbstractEventLoop
     book: str
     redactor: Redactor
+    reuse: Callable[[], ReusePort]
     cache: FoldCache = field(default_factory=FoldCache)
     waiting: dict[str, Turn] = field(default_factory=dict[str, Turn])
     engine: Engine | None = None
@@ -54,12 +57,12 @@ class _UserLoopScope(RunScope):
     book: str
 
 
-def enter_run(book: str, run: str, fork: Fork | None) -> None:
+def enter_run(book: str, run: str) -> None:
     """Make the rest of the current task part of a run, instead of the run that it has belonged to so far."""
     previous = _UserLoopScope.innermost()
     if previous is not None:
         previous.leave()
-    _UserLoopScope(run, fork, book).enter()
+    _UserLoopScope(run, book).enter()
     be_patient()
 
 

@@ -23,7 +23,6 @@ from agentbook.models import AssistantMessage, Message, ModelRequest, ToolMessag
 from agentbook.models.context_window import REMOVED, KeepRecent, paired
 from agentbook.models.messages import restored, stored
 from agentbook.models.plain_values import as_read, readable
-from agentbook.reuse.copying import copier_of
 
 
 async def edited_history(agent: Agent, journal: TurnJournal, messages: list[Message], *, live: bool) -> list[Message]:
@@ -40,8 +39,8 @@ async def edited_history(agent: Agent, journal: TurnJournal, messages: list[Mess
         await journal.writer.confirm_held()  # the hook may pay for a summary
         if journal.writer.before_call:
             await journal.writer.before_call("history", "")
-        copier = None if isinstance(agent.history, KeepRecent) else copier_of(journal)  # that one costs nothing
-        result = (copier and copier.hook_result(len(messages))) or await _call_hook(agent, messages)
+        copies = None if isinstance(agent.history, KeepRecent) else journal.services.copies  # that one costs nothing
+        result = (copies and copies.hook_result(len(messages))) or await _call_hook(agent, messages)
         if record is not None or result != list(range(len(messages))):
             edit = HistoryEdited(length=len(messages), value=result)
             record = await journal.writer.append(edit, what="the result of the history hook")

@@ -10,17 +10,16 @@ from __future__ import annotations
 from agentbook.agents.worker.turn import Turn
 from agentbook.base.errors import InputsQueued, ToolError
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
+from agentbook.durable.calls.reuse_ports import CopiedStop
 from agentbook.durable.journal.records import Stopped
 from agentbook.durable.journal.unknown_outcomes import may_have_happened_in, start_of
 from agentbook.durable.runs.snapshots import StopRequest
-from agentbook.reuse.copying import copier_of
-from agentbook.reuse.originals import OriginalStop
 
 
-def original_stop(journal: TurnJournal) -> OriginalStop | None:
-    """In a fork or a try, return the stop that ended this turn of its original."""
-    copier = copier_of(journal)
-    return None if copier is None else copier.stop
+def original_stop(journal: TurnJournal) -> CopiedStop | None:
+    """If the run follows an earlier one, return the stop that ended this turn there."""
+    copies = journal.services.copies
+    return None if copies is None else copies.stop
 
 
 async def record_stop(turn: Turn, stop: StopRequest | None = None) -> Stopped:

@@ -378,10 +378,8 @@ class SubAgents:
         encoded = codec.encode(run_input, "input")
         redactor = LocalRedactor(self._parent.redactor)
         redactor.learn(agent.secrets)
-        return RunSnapshot(
+        first = RunSnapshot(
             run=run,
-            parent=self._parent.run,
-            driver="parent",
             what="agent",
             type=agent.name,
             code=agent.code,
@@ -391,10 +389,8 @@ class SubAgents:
             created=now_of(self._parent.connection),
             step=step,
             trace=tracing.carried(),
-            saga=self._parent.task.snapshot.saga,
-            fork=self._parent.task.snapshot.fork,
-            stepping=self._parent.task.snapshot.stepping,
         )
+        return first.as_sub_agent_of(self._parent.task.snapshot)
 
     def _check_limits(self, run: str, journal: TurnJournal) -> None:
         settings = self._parent.connection.settings

@@ -3,6 +3,10 @@
 When heartbeats stop, the server redelivers the task to another worker. A `TaskDelivery` sends them from the service
 loop, while the turn runs on the user loop. User code that blocks its loop therefore delays no heartbeat.
 
+Missing heartbeats do not prove that a worker is dead, so two workers may execute the same task for a while. That is
+safe, because only the newer claim can write. Everything in this module only limits wasted work and waiting: no probe,
+heartbeat or timeout is needed to keep a journal correct. Start reading at `TaskDelivery._outcome`.
+
 One delivery executes turn after turn, until the run needs an engine (internals/runs.md, The holder continues).
 """
 
@@ -21,7 +25,6 @@ from agentbook.agents.worker.attempt import attempt, end_raised
 from agentbook.agents.worker.continuation import Continuation, take_exception
 from agentbook.agents.worker.event_loops import Loops, enter_run
 from agentbook.agents.worker.holder_probes import UNWIND, HolderProbes
-from agentbook.agents.worker.interceptors import EarlierRuns
 from agentbook.agents.worker.registry import Registration, registration_of, sub_agents_of
 from agentbook.agents.worker.stopping import record_stop
 from agentbook.agents.worker.task_message import Settlement, TaskMessage
@@ -93,6 +96,7 @@ class TaskDelivery:
         self._router = TaskRouter(loops, known, message, self._probes)
         self._continuation = Continuation(loops, message)
         self._stopwatch = Stopwatch(loops.service)
+        self._reuse = loops.reuse()
         self._changed = ""
         self._turn: Turn | None = None
         self._work: asyncio.Task[None] | None = None
@@ -113,6 +117,8 @@ class TaskDelivery:
             settlement = await self._outcome(heartbeat, handed)
         finally:
             await self._probes.ignore()
+        # The message is settled last. Until the turn's event is stored, the unacknowledged task is what makes the
+        # server bring in another worker after a crash.
         return await self._settle(settlement)
 
     async def _settle(self, settlement: Settlement) -> Settlement:
@@ -163,6 +169,7 @@ class TaskDelivery:
             # No flush is needed: the reply to the following read confirms the subscription.
             await self._probes.answer(lambda: self._turn, wait=False)
 
+        # A task is only a reminder to look at the run. It may be late or a duplicate, so the snapshot decides.
         current = await storage.load(self._loops.service, self.run)
         if current is not None and current.snapshot.status == "completed":
             await ensure(self._loops.service, current)  # its holder may have died just after the save
@@ -175,6 +182,8 @@ class TaskDelivery:
             return code
         current = await self._use_code(code, current)
 
+        # A redelivery also happens when heartbeats were only delayed. Claiming would be safe, but it would fence a live
+        # holder, and turn its unsafe call in flight into an unknown outcome.
         if is_redelivery:
             if await self._probes.held_elsewhere(self._loops.service):
                 # A stopping worker did not wait for the probe, so the next worker must probe again.
@@ -257,6 +266,8 @@ class TaskDelivery:
             if isinstance(outcome, Fenced):
                 await self._announce_fenced(outcome)
             log.info("run %s: %s", self.run, outcome)
+            # Both deliveries are one message to the server. An acknowledgement from this holder would remove the
+            # successor's task, and nothing would resume the run if the successor died.
             return Settlement.LEAVE
         except (Settled, Paused, RunEnded) as ended:
             if isinstance(ended, HaltSignal | ResumeHalt):
@@ -280,7 +291,8 @@ class TaskDelivery:
         return Settlement.ACK
 
     async def _on_user_loop(self, current: Versioned, follows_other_holder: bool) -> None:
-        enter_run(self._loops.book, self.run, current.snapshot.fork)
+        enter_run(self._loops.book, self.run)
+        self._reuse.enter(current.snapshot)
         work = asyncio.current_task()
         if work is not None:
             work.add_done_callback(take_exception)
@@ -382,8 +394,8 @@ class TaskDelivery:
         limits = Limits(settings.append_deadline, settings.restart_limit, settings.max_calls)
         run_input = await input_of(self._loops.user, snapshot)
         stop = None if self.remote else snapshot.step.stop
-        earlier = EarlierRuns() if self._turn is None else self._turn.task.earlier
-        return TurnTask(request, limits, snapshot, run_input, self.dispatch.woken, stop, earlier=earlier)
+        reuse = self._reuse if self._turn is None else self._turn.task.reuse  # resumed code has brought its own
+        return TurnTask(request, limits, snapshot, run_input, self.dispatch.woken, stop, reuse=reuse)
 
     def _journal_request(self) -> JournalRequest:
         dispatch = self.dispatch

@@ -8,9 +8,9 @@ from __future__ import annotations
 import logging
 
 from agentbook.agents.authoring import Runnable
-from agentbook.agents.worker.attempt import how_to_restart
 from agentbook.agents.worker.event_loops import Loops
 from agentbook.agents.worker.holder_probes import HolderProbes
+from agentbook.agents.worker.restart_advice import how_to_restart
 from agentbook.agents.worker.task_message import Settlement, TaskMessage
 from agentbook.agents.worker.who_executes_a_run import ANY_MODULE, KnownCode, ask_owner, edits_in, find_successor
 from agentbook.base.notices import notify

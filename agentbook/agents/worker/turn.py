@@ -2,6 +2,11 @@
 
 `TaskDelivery` creates a `Turn` for each turn of a task. Agents and workflows use it directly. A handler receives a
 `TaskContext`, which has only the public part.
+
+A turn starts in `Turn.journal`, with a claim. It ends in `complete`, `continue_`, `pause`, `fail` or `halt`, each of
+which appends a last record and then publishes an event for the engine. **The record always precedes the event.** The
+event is derived from the record, so a successor can publish a missing one. In the other order, the engine could start
+the next turn from a commit that a crash or a fence has kept out of the journal.
 """
 
 from __future__ import annotations
@@ -58,7 +63,6 @@ from agentbook.durable.runs.liveness import superseded
 from agentbook.durable.runs.rollback_flag import SagaMark
 from agentbook.durable.runs.snapshots import RunSnapshot, StepSnapshot
 from agentbook.durable.runs.timers import now_of
-from agentbook.reuse.call_code import TurnCode
 
 
 class TurnState:
@@ -95,7 +99,7 @@ class Turn:
 
     Attributes:
         claim: Has the journal, once it is claimed.
-        call_code: Set in a try or a fork, whose calls a later try may reuse.
+        call_code: Set if the records of calls describe their code.
         events: Says whether and how the turn has ended.
         workflow: The named steps, sleeps and questions, once the code uses any.
     """
@@ -151,7 +155,7 @@ class Turn:
         self.budget = TurnBudget(claim.connection.settings.model_concurrency, budget_above)
         self.previews = TurnPreviews(claim, task)
         self.code = UserCode(claim.resume_early)
-        self.call_code = TurnCode() if self.root.as_try or self.root.fork else None
+        self.call_code = task.reuse.call_code(self.root)
         self.traced = tracing.TurnSpan()
         self.sub_agents: SubAgentsPort | None = None
         self.workflow: WorkflowRuntime | None = None
@@ -200,21 +204,25 @@ class Turn:
                 "now. Call ctx.journal() at the start of every turn. A new run repeats this run's unsafe calls, so "
                 "check run.calls() before you start one."
             )
-        earlier = self.task.earlier
-        await earlier.load(self.connection, self.root)
+        reuse = self.task.reuse
+        await reuse.load(self.connection, self.root)
         try:
             journal = await self.claim.open(self.task, self._journal_services)
         except (Committed, RestartLimit, ResumeHalt) as settled:
+            # The turn has its last record, but its holder may have died before the event, and the run would wait
+            # forever. The engine ignores a duplicate.
             self.stop(settled)
             await self.events.publish_again(settled.seq)
             raise
+        # The state comes from the last commit and not from the snapshot, because only the journal is fenced.
         self.state.serialized = journal.writer.fold.state
-        await earlier.catch_up(self.connection, self.root, journal.writer)
+        await reuse.catch_up(self.connection, self.root, journal.writer)
         if self._signal is not None:
             # The signal arrived while the claim was in flight.
             journal.stop(self._signal)
             raise self._signal
         if self.sub_agents is not None:
+            # Each sub-agent has a journal of its own, to which the previous holder can write until that is claimed too.
             await self.sub_agents.claim_open(journal)
         return journal
 
@@ -228,7 +236,8 @@ class Turn:
     def _journal_services(self, writer: Writer) -> JournalServices:
         services = self._services = self._build_services()
         is_stopping = self.task.stop is not None
-        interceptors = Interceptors(self.root, self.task.earlier, writer, self.call_code, is_stopping=is_stopping)
+        reuse = self.task.reuse.interceptors(self.root, writer, self.call_code)
+        interceptors = Interceptors(self.root, reuse, is_stopping=is_stopping)
         return JournalServices(
             host=self.code if services.mode.pauses else None,
             answers=services.answers,
@@ -236,8 +245,7 @@ class Turn:
             slots=self.budget.slots,
             tally=self.budget.loaded,
             interceptors=interceptors,
-            fork=interceptors.fork,
-            copies=interceptors.copies,
+            copies=reuse.copies,
             code=self.call_code,
             holds=interceptors.holds,
             earlier_calls=self.earlier_calls,
@@ -352,7 +360,7 @@ class Turn:
                 return False
             if not await self.claim.reopen(now):
                 return False
-            self.task = replace(task, earlier=self.task.earlier)  # which the journal's interceptors use
+            self.task = replace(task, reuse=self.task.reuse)  # which the journal's interceptors use
             self.previews.resume(task)
             self.events.resume(continue_here)
             self._signal = None
@@ -439,7 +447,9 @@ class Turn:
         Raises:
             ValueNotJournalable: The output cannot be serialized.
         """
+        # Serialize first, so that a bad value raises in the user's code while the turn can still end in another way.
         value = codec.encode(output, "output")
+        # A step that is still in flight could not record its outcome after the commit.
         await self._idle()
         if self.workflow is not None:
             self.workflow.check_no_open_saga()
@@ -595,6 +605,8 @@ class Turn:
                 await self.sub_agents.end_left(journal)
             except Paused as paused:
                 raise await journal.block(paused.together or (paused,)) from None
+        # The commit lists the inputs that this turn has read. They are marked as done afterwards, from that list, so a
+        # crash can neither lose an input nor deliver it to the next turn again.
         placed = Placement(self.connection, journal.writer).placed
         return await journal.commit(
             action,

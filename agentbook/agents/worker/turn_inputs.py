@@ -14,12 +14,10 @@ from agentbook.durable.journal.records import Wait
 from agentbook.durable.runs.inputs import MODES, Placed, Placement, queued, recorded, submit
 from agentbook.durable.runs.snapshots import StopRequest
 from agentbook.durable.runs.wake_conditions import instant, modes_of
-from agentbook.reuse.copying import copier_of
-from agentbook.reuse.originals import input_place
 
 
 class TurnInputs:
-    """Places queued inputs in the conversation of one turn. A fork or a try first receives its original's."""
+    """Places queued inputs in the conversation of one turn. Those of an earlier run come first (`CopiesPort`)."""
 
     __slots__ = ("_journal", "_place", "_placement")
 
@@ -31,8 +29,8 @@ class TurnInputs:
     @property
     def may_be_replayed(self) -> bool:
         """True if the journal or an earlier run may have inputs for this turn, even if none is queued."""
-        copier = copier_of(self._journal)
-        return bool(self._placement.placed) or (copier is not None and copier.has_inputs)
+        copies = self._journal.services.copies
+        return bool(self._placement.placed) or (copies is not None and copies.has_inputs)
 
     @library
     async def place(self, mode: str, *more: str) -> list[Placed]:
@@ -40,16 +38,16 @@ class TurnInputs:
         journal = self._journal
         journal.check()
         copied = await _send_as_before(journal, self._place.iteration, journal.position)
-        # A new message to a fork belongs after the fork's point.
-        copier = copier_of(journal)
-        is_early = copier is not None and copier.is_before_point(self._place.iteration)
+        # A new message belongs after the point up to which the run follows an earlier one.
+        copies = journal.services.copies
+        is_early = copies is not None and copies.is_before_point(self._place.iteration)
         if is_early and not copied and (mode, *more) == ("steer",):
             return []
         # Copied messages get the request that they had before, so that its reply can be reused.
         others = not (is_early or copied)
         records = await self._placement.place(mode, journal.position, *more, first=copied, others=others)
-        if copier is not None:
-            copier.note_inputs(record.request_id for record in records)
+        if copies is not None:
+            copies.note_inputs(record.request_id for record in records)
         return [Placed.of(record) for record in records]
 
     async def place_before(self, name: str, mode: str) -> None:
@@ -105,16 +103,16 @@ async def wait_for(
 async def _send_as_before(
     journal: TurnJournal, iteration: int, position: int = 0, before: str | None = None
 ) -> list[str]:
-    """In a fork or a try, queue the messages that its original read at this place. Their ids make that idempotent.
+    """Queue the messages that an earlier run read at this place, if any. Their ids make that idempotent.
 
     Returns those ids.
     """
-    copier = copier_of(journal)
-    if copier is None:
+    copies = journal.services.copies
+    if copies is None:
         return []
     writer = journal.writer
     diverged = writer.fold.spent.model_calls > 0
-    messages = copier.inputs(input_place(iteration, position, before), diverged=diverged)
+    messages = copies.inputs_at(iteration, position, before, diverged=diverged)
     for message in messages:
         await submit(writer.connection, writer.place.run, writer.place.step, redactor=writer.redactor, **message)
     return [message["request_id"] for message in messages]

@@ -6,7 +6,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Literal
 
-from agentbook.agents.worker.interceptors import EarlierRuns
+from agentbook.agents.worker.interceptors import ReusePort
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits
 from agentbook.durable.journal.fenced_writer import Place
 from agentbook.durable.journal.records import ErrorInfo
@@ -40,7 +40,7 @@ class TurnTask:
         woken: What ended the preceding wait, if there was one.
         stop: Set if the turn is replayed only to stop its answer (`stopping.py`). Sub-agents inherit it.
         log: Set in a dry run.
-        earlier: Sub-agents inherit it, and so does the next turn of the same delivery.
+        reuse: Sub-agents inherit it, and so does the next turn of the same delivery.
     """
 
     request: JournalRequest
@@ -50,7 +50,7 @@ class TurnTask:
     woken: Literal["timer", "input"] | None = None
     stop: StopRequest | None = None
     log: ReplayLog | None = None
-    earlier: EarlierRuns = field(default_factory=EarlierRuns)
+    reuse: ReusePort = field(kw_only=True)
 
     @property
     def place(self) -> Place:

@@ -37,6 +37,7 @@ from agentbook.durable.calls.named.step_functions import StepCall, Task, step_ca
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.replay.code_tasks import BlockScope, active_task, code_of
+from agentbook.durable.calls.scopes import RunScope
 from agentbook.durable.calls.step_identity import identity
 from agentbook.durable.journal.effect_ledger import count_releases
 from agentbook.durable.journal.error_locations import remember_user_line, warn
@@ -45,7 +46,7 @@ from agentbook.durable.journal.records import Mismatch, Replay, timestamp
 from agentbook.durable.runs.control import until_free
 from agentbook.durable.runs.pending import Waiting
 from agentbook.history.stored_calls import advice_with_positions, show_positions
-from agentbook.reuse.forks import RunScope, refuse_in_fork
+from agentbook.reuse.forks import ForkScope, refuse_in_fork
 
 if TYPE_CHECKING:
     from agentbook import Book
@@ -273,7 +274,8 @@ async def in_block(
     scope = CellBlockScope(entered)
     scope.enter()
     fork = cell.snapshot.fork
-    run_scope = RunScope(run, fork).enter()
+    run_scope = RunScope(run) if fork is None else ForkScope(run, fork)
+    run_scope.enter()
     try:
         # In a fork any step may wait for an approval.
         watching = _watched(entered.handle) if fork else nullcontext()

@@ -30,7 +30,7 @@ from agentbook.durable.journal.payloads import store_value
 from agentbook.durable.journal.records import Redactions
 from agentbook.durable.journal.redaction_notices import redactions_of
 from agentbook.durable.runs import control, idempotent_start, storage
-from agentbook.durable.runs.snapshots import Fork, Origin, RunSnapshot, StepSnapshot
+from agentbook.durable.runs.snapshots import Fork, Origin, RunSnapshot, StepSnapshot, first_of_cell
 from agentbook.durable.runs.timers import now_of
 from agentbook.history.calls import Call
 from agentbook.history.run_history import History
@@ -168,9 +168,7 @@ class _NewFork:
         was, change = self._was, self._change
         now = now_of(self._core.connection)
         if was.driver == "cell":
-            return control.first_of_cell(
-                run_id, book=self._core.id, created=now, origin=here(), agent=was.labels.get("agent")
-            )
+            return first_of_cell(run_id, book=self._core.id, created=now, origin=here(), agent=was.labels.get("agent"))
         run_input = was.input
         redacted: Redactions = {}
         if change.input is not NO_VALUE:

@@ -8,7 +8,6 @@ from dataclasses import replace
 
 from pydantic import JsonValue
 
-from agentbook.agents.worker.interceptors import load_calls
 from agentbook.base import codec
 from agentbook.base.ids import CELL_REQUEST, OPENING, try_id, try_number
 from agentbook.book.tries import OtherEffect, Reuse, reuse_of, tries_among
@@ -21,6 +20,7 @@ from agentbook.history.calls import Call
 from agentbook.history.exchanges import Exchanges, by_message, counterpart
 from agentbook.history.stored_calls import read_histories
 from agentbook.jetstream.client.connection import Connection
+from agentbook.reuse.earlier_runs import load_calls
 from agentbook.reuse.tries import EARLIER_TRY, already_called
 from agentbook.reuse.try_ledger import Ledger, code_of
 from agentbook.views import words

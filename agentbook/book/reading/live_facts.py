@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, cast
 from pydantic import JsonValue
 
 from agentbook import views
-from agentbook.agents.worker.interceptors import load_calls
 from agentbook.base.codec import schemas
 from agentbook.base.halt_messages import dropped_messages, how_to_drop_messages, how_to_resume
 from agentbook.base.notices import printable, what_happened
@@ -30,6 +29,7 @@ from agentbook.durable.runs.pending import Waiting, waiting_in
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.stored_calls import with_positions
 from agentbook.jetstream.client.connection import Connection
+from agentbook.reuse.earlier_runs import load_calls
 from agentbook.reuse.forks import FOR_REAL
 from agentbook.reuse.originals import Original
 from agentbook.reuse.tries import EARLIER_TRY

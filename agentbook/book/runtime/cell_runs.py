@@ -24,9 +24,9 @@ from agentbook.durable.journal.fold import NamedStep
 from agentbook.durable.journal.records import StepRuling
 from agentbook.durable.journal.resolutions import StatedOutcome
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.control import acquire, first_of_cell, keep_head, leave
+from agentbook.durable.runs.control import acquire, keep_head, leave
 from agentbook.durable.runs.pending import Waiting
-from agentbook.durable.runs.snapshots import Origin
+from agentbook.durable.runs.snapshots import Origin, first_of_cell
 from agentbook.durable.runs.timers import now_of
 
 log = logging.getLogger(__name__)

@@ -30,8 +30,8 @@ from agentbook.book.runtime.loop_thread import lasting_waits, on_our_loops
 from agentbook.book.waiting.front_end import END_OF_INPUT, KernelCell, Terminal, front_end_of_caller, keyboard
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.debugging import debugged_time
-from agentbook.durable.calls.scopes import Scope
-from agentbook.reuse.forks import RunScope, detached_run
+from agentbook.durable.calls.scopes import RunScope, Scope
+from agentbook.reuse.forks import detached_run
 
 log = logging.getLogger(__name__)
 

@@ -4,6 +4,17 @@ A step is identified by its name and arguments (`StepMatcher.match`), and a tool
 (`ToolRunner.identify`). From there both take the path in this module, which decides what happens in which order.
 `DurableStep` and `DurableToolCall` supply the records of their kind.
 
+A call writes an *intent* before its function runs, and an *outcome* afterwards. The effect lies in another system, so
+it cannot be written in one step with either record. A successor therefore finds one of three states:
+
+| the journal has | the function | the successor |
+|---|---|---|
+| nothing | has not started, and the old holder can no longer start it | starts it |
+| an intent | may or may not have had its effect | starts it again only if it is safe |
+| an intent and an outcome | has finished | returns the outcome |
+
+A safe step needs no intent, because the first two states lead to the same action.
+
 **An unsafe call with an intent and no outcome is never started again**, because its effect may have happened. Only a
 resolution, by its reconciler or by an operator, can say otherwise.
 """
@@ -48,7 +59,7 @@ class DurableCall(ABC, Generic[Outcome]):
     Attributes:
         name: the name of the tool, on every route. For a step that calls no tool, its name in the code.
         policy: the call's options.
-        is_answered: True if a given outcome replaces the function, as in a fork. The call then has no effect.
+        is_answered: True if a given outcome replaces the function (`gate.Use`). The call then has no effect.
         on_late: receives a value that this turn can no longer record (internals/calls.md, Late results). `execute`
             sets it if the call must not be repeated.
         reread: set by `admit` if the call is a read that has an equal recorded one.
@@ -66,10 +77,13 @@ class DurableCall(ABC, Generic[Outcome]):
 
         An exception of the function is part of the outcome. Only signals, cancellation and journal errors are raised.
         """
+        # The journal comes before the gate. A finished call has happened, whatever a rule would say about it today.
         recorded = await self.recorded_outcome()
         if recorded is not None:
             return recorded
 
+        # The gate comes before the intent. A call that it holds back has no intent, so a crash during that wait cannot
+        # make its outcome unknown.
         refusal = await self.admit()
         if refusal is not None:
             return refusal
@@ -80,11 +94,14 @@ class DurableCall(ABC, Generic[Outcome]):
                 if recovered is not None:
                     return recovered
 
+            # The function starts only once the server has confirmed the intent. In the other order, a crash would leave
+            # an effect without a trace, and the successor would repeat it. The append also stops a fenced holder here.
             not_started = await self.record_intent()
             if not_started is not None:
                 return not_started
 
             result = await (self.execute() if self.reread is None else self.read_again(self.reread))
+            # The caller gets the outcome only once it is stored, so nothing can depend on a value that a replay lacks.
             return await self.record_outcome(result)
 
         return await self.supervise(run)
@@ -104,6 +121,8 @@ class DurableCall(ABC, Generic[Outcome]):
         effect = self.effect_to_take()
         if effect is None:
             return await self.start()
+        # The fence orders the writers of one journal. An effect key orders calls in different runs, so it is reserved
+        # first, and the intent then confirms it (internals/journal.md, Effect keys).
         taken = await effect_keys.begin(self.writer, effect, self.write_intent)
         if isinstance(taken, effect_keys.Busy):
             await self.record_key_wait(taken.duplicate)
@@ -137,6 +156,8 @@ class DurableCall(ABC, Generic[Outcome]):
         for listener in failure_listeners:
             listener(self.writer.place.run, self.name, result.error)
         outcome = await self.record_error(result.error, result)
+        # An error such as a timeout does not prove that the effect is missing. Recorded as a failure, it would invite a
+        # retry, so it is treated like a crash during the call.
         if outcome is None:
             outcome = await self.settle_unknown(result.error)
         assert outcome is not None, "a call that may still be in flight is not started again"

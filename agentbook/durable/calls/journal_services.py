@@ -9,12 +9,12 @@ from typing import NamedTuple
 from agentbook.durable.calls import gate
 from agentbook.durable.calls.call_previews import PreviewPort
 from agentbook.durable.calls.model_concurrency import ModelSlots
+from agentbook.durable.calls.reuse_ports import CodePort, CopiesPort
 from agentbook.durable.calls.step_roles import TallyPort
 from agentbook.durable.calls.tool_call_types import Answers, CodeHost, ToolContextPort, no_answers
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.records import Replay, StepAttempt, ToolIntent
 from agentbook.durable.journal.repeated_calls import EarlierCall
-from agentbook.reuse.call_code import TurnCode
 
 MakeToolContext = Callable[[str, str, Replay], ToolContextPort]
 
@@ -46,11 +46,9 @@ class JournalServices:
         slots: limits the concurrent requests to each model.
         tally: returns what checks model steps against the budget, or None if there can be no budget.
         interceptors: returns the interceptors that the gate asks about a new call.
-        fork: the interceptor of a fork.
-        copies: the interceptor that answers from earlier runs: that of a try, or else the `fork`. It also decides about
-            questions and sleeps.
+        copies: the interceptor that answers from an earlier run. It also decides about questions and sleeps.
         code: set if the records of calls name their code.
-        holds: the interceptors that hold calls for an approval: the `fork`, and that of ``step=True``.
+        holds: the interceptors that hold every effect for an approval, such as that of ``step=True``.
         earlier_calls: returns the calls in this run's tree that a new call could repeat.
         record_late: records a late result in the background.
         previews: shows viewers what the calls in flight do.
@@ -62,9 +60,8 @@ class JournalServices:
     slots: ModelSlots = _UNLIMITED
     tally: Callable[[], TallyPort | None] = lambda: None
     interceptors: Callable[[], tuple[gate.Interceptor, ...]] = tuple
-    fork: gate.Interceptor | None = None
-    copies: gate.Interceptor | None = None
-    code: TurnCode | None = None
+    copies: CopiesPort | None = None
+    code: CodePort | None = None
     holds: tuple[gate.Interceptor, ...] = ()
     earlier_calls: Callable[[], Awaitable[list[EarlierCall]]] | None = None
     record_late: Callable[[LateResult], None] | None = None

@@ -57,6 +57,13 @@ class Scope:
         return None
 
 
+@dataclass(slots=True, eq=False)
+class RunScope(Scope):
+    """Encloses the code of a run, in a worker or in a `book.run` block."""
+
+    run: str
+
+
 class CallScope(Scope):
     """The scope of the function of a step or a tool. It prepares the chain of the function's error for `classify`.
 

@@ -1,8 +1,20 @@
 """The only way to write a journal. It implements fencing: of two processes that hold a run, only one can write.
 
-Every record is published with the sequence of the last record that its writer saw, and the server stores it only if
-that is still the tail. A stalled holder therefore cannot write once a newer claim is stored (internals/journal.md,
-Append).
+Every record is published with the sequence of the last record that its writer knows, and the server stores it only if
+that is still the journal's last record, its *tail* (internals/journal.md, Append). Suppose that worker A stalls, and
+worker B takes the run over:
+
+    A appends `tool.intent`, expecting tail 7      stored as 8
+    A stalls, and its task is delivered to B
+    B appends `claim`, expecting tail 8            stored as 9
+    A wakes up, and appends `tool.result`,
+        expecting tail 8                           refused: the tail is 9, so A raises `Fenced`
+
+No lock, lease or clock takes part, so the length of the stall does not matter. A cannot catch up either, because a
+writer learns a new tail only from its own stored records. The fence protects the journal and nothing else: A's tool may
+still have had its effect, which is why B never starts that call again (`replay_by_position.py`).
+
+Read `Writer.append`, and follow it through `_append` and `_decide` to `_publish`, which has the fence.
 """
 
 from __future__ import annotations
@@ -190,6 +202,7 @@ class Writer:
 
     @property
     def tail(self) -> int:
+        """The sequence of the last record that this writer has read before its claim, or has stored since."""
         return self.fold.upto
 
     @property
@@ -220,11 +233,15 @@ class Writer:
             JournalFull: the stream is full.
             PayloadTooLarge: the message exceeds the server's size limit.
         """
+        # While the run is being released, no new call may start. The outcome of a call in flight is still stored, or
+        # the successor would have to treat it as unknown.
         if (self._closing or self.parent) and record.kind not in _OUTCOMES:
             await self.wait_while_closing()
         is_local_only = record.kind in _LOCAL_KNOWLEDGE
         self._outcomes_in_flight += is_local_only
         try:
+            # One record at a time. Two concurrent appends would expect the same tail, and the loser would take its
+            # sibling's record for a successor's.
             async with self._lock:
                 try:
                     await self._check_writable()
@@ -232,8 +249,12 @@ class Writer:
                         await before()
                     return cast("R", await self._append(record, what))
                 except TailMoved:
+                    # `end` makes the signal permanent. Code that catches it gets it again at its next call, without a
+                    # request to the server.
                     raise self.end(await self.fenced_signal()) from None
         except asyncio.CancelledError:
+            # The caller was cancelled, perhaps by a timeout, but its call has happened. Losing the result would turn a
+            # known outcome into an unknown one.
             self._keep(record, what)
             raise
         finally:
@@ -363,6 +384,7 @@ class Writer:
             await self.parent.confirm_held()
         if self._orphaned:
             await self.decide_pending()
+        # This check only saves a request. If a takeover comes just after it, the append of the response is refused.
         age = asyncio.get_running_loop().time() - self._stored_at
         just_confirmed = age <= (_AFTER_CLAIM if self._has_just_claimed else _JUST_NOW)
         if not just_confirmed or self._pending or self._ended or self.ended_by:
@@ -433,7 +455,8 @@ class Writer:
         if self.ended_by is not None:
             raise self.ended_by
         if self._pending is not None:
-            # A cancelled caller left this record pending. It keeps its number until it is confirmed or rejected.
+            # A cancelled caller left this record unconfirmed, so it may be the tail by now. The next record can name
+            # neither the expected tail nor its own number until that is settled.
             await self._decide(self._pending)
         while self._orphaned and not self._ended:
             record, what, redactor = self._orphaned[0]
@@ -467,7 +490,10 @@ class Writer:
         if whole is not plain:
             whole = with_redactions(read, plain, whole, redactor, self.fold)
             read = record.read_back(whole)
+        # Large values go to the object store first, so that no stored record refers to a missing value. A crash in
+        # between leaves only an unused object.
         data = await spill(self._connection, self.place.run, whole, what)
+        # Keep the record before sending it. If the caller is cancelled during the send, `_ready` finds it here.
         self._pending = _Pending(record, self._next, data, read, what, ttl)
         return await self._decide(self._pending)
 
@@ -482,6 +508,7 @@ class Writer:
         stored = pending.read.stored_at(seq)
         if stored.redacted:
             announce(self.place.run, self.fold.redacted, stored.redacted)
+        # Only now does the record count, and move `tail`. So the fold never has more than a successor would read.
         self.fold.add(stored, len(pending.data))
         if self._folded is not None:
             self._folded.set()
@@ -504,6 +531,9 @@ class Writer:
         tries = self._connection.api.tries(self._deadline)
         async for remaining in tries:
             try:
+                # This is the fence. `expect` becomes the header `Nats-Expected-Last-Subject-Sequence`, and the server
+                # compares and stores in one step. A check in this process could not replace that, because the process
+                # may stall between its check and its write.
                 ack = await self._connection.publish(
                     self._subject,
                     pending.data,
@@ -516,11 +546,15 @@ class Writer:
                 self._stored_at = asyncio.get_running_loop().time()
                 return ack.seq
             except WrongLastSequence as error:
+                # This need not be a takeover. If the acknowledgement of an earlier send was lost, the new tail is this
+                # very record.
                 last = tries.error = error
                 seq = await self._own_record(pending)
                 if seq is not None:
                     return seq
             except Undecided as error:
+                # The record may or may not be stored. Sending it again is safe: if it is, the expected tail no longer
+                # matches, so it cannot be stored twice.
                 last = tries.error = error
             except TooLarge as error:
                 raise PayloadTooLarge(pending.what, error.size, error.limit) from None
@@ -560,12 +594,14 @@ class Writer:
         if tail is None:
             # With replication, a competing record can be proposed but not yet applied, so the tail looks unchanged.
             return None
+        # Only the claim id tells this writer from its successor, which has the same run, turn and attempt.
         if (tail.claim, tail.n) == (self.claim, pending.n):
             return tail.seq
         raise TailMoved
 
     async def _tail(self) -> Record | None:
         stored = await self._connection.last(JOURNAL, self._subject)
+        # An empty journal would look like a new run, whose calls would all be executed again.
         if stored is None and self.tail:
             raise JournalTruncated(
                 f"The journal of run {self.place.run} is empty, but it had a record {self.tail}: the run was purged "
@@ -604,7 +640,7 @@ def fenced_by(record: Record) -> Fenced:
         case KeyRevoked():
             owner = "another call with the same effect key"
         case Replaced():
-            owner = "the next try"
+            owner = "a newer run"
         case Purged():
             owner = "a purge"
         case _:

@@ -1,7 +1,8 @@
 """Replay of model and tool calls: run the call, or return its recorded result (internals/journal.md, Replay rules).
 
-`decide_model_call` and `decide_tool_call` are consulted before anything runs. Within an attempt, calls are matched by
-their position in the turn:
+`decide_model_call` and `decide_tool_call` are consulted before anything runs. A successor does not restore a stack. It
+executes the turn's code from the top, and the code makes the same calls in the same order, because each gets the result
+that it got before. So within an attempt, calls are matched by their position in the turn:
 
 | recorded at this position | decision |
 |---|---|
@@ -120,6 +121,8 @@ def decide_model_call(past: Fold, attempt: int, position: int) -> ModelDecision:
     match recorded:
         case None:
             return RunNow()
+        # The request is not compared. The later calls of this turn follow from the recorded response, and a new
+        # response could ask for their effects again.
         case ModelResponse():
             return Recorded(recorded)
         case PastCall():
@@ -151,6 +154,8 @@ def decide_tool_call(
     recorded = past.attempt(attempt).calls.get(position)
     if recorded is None:
         return _decide_unrecorded(past, attempt, position, name, value, batch)
+    # The code has changed, or is not deterministic. The recorded result would answer another question, and running the
+    # new call could repeat the recorded one's effect. So neither happens.
     if isinstance(recorded, ModelResponse) or not _matches(past.intent_of(recorded), name, value):
         raise _mismatch(past, attempt, position, _describe(recorded), _rendered(name, value))
     return decide_recorded_call(past, recorded, declared, on_unknown)
@@ -163,6 +168,8 @@ def decide_recorded_call(
     if recorded.result is not None:
         return Recorded(recorded.result)
     assert recorded.intent is not None, "a call without an intent has a result"
+    # There is an intent and no result. The journal cannot say whether the holder died before, during or after the
+    # effect. It may even be stalled, and have the effect later.
     denied = denial_of(past.facts, recorded.intent)
     if denied is not None:
         return DeniedCall(recorded.intent.key, denied, recorded.intent.seq)
@@ -170,6 +177,8 @@ def decide_recorded_call(
         if recorded.resolution.outcome == "did_not_happen":
             return RunAgain(recorded.intent.key, None)
         return Resolved(recorded)
+    # Both declarations must agree. The recorded one describes the code that may have run, and the current one may be a
+    # correction. The key stays the same, so that a service can drop the duplicate.
     if recorded.intent.replay == "safe" and declared == "safe":
         return RunAgain(recorded.intent.key, recorded.intent.seq)
     # The call may have happened, so it must not start again.
@@ -180,6 +189,7 @@ def decide_recorded_call(
 
 def refuse_missing_calls(past: Fold, attempt: int, made: int) -> None:
     """Raise `ReplayMismatch` if a handler ends its turn after `made` calls, but the journal records more calls."""
+    # A commit drops the turn's calls from the fold, so an effect that the code no longer asks for would be forgotten.
     missing = [position for position in past.attempt(attempt).calls if position >= made]
     if missing:
         recorded = past.attempt(attempt).calls[min(missing)]
@@ -234,6 +244,8 @@ def siblings_by_id(past: Fold, attempt: int, position: int, call_id: str | None)
 def _decide_unrecorded(
     past: Fold, attempt: int, position: int, name: str, value: JsonValue, batch: Sequence[ToolDecision]
 ) -> ToolDecision:
+    # A new attempt asks the model again, so positions mean nothing across attempts, and unsafe calls are matched by
+    # name and input. Each result answers once, because a second equal call is a second effect.
     earlier = [call for call in past.earlier_calls(attempt) if call.is_reusable]
     if earlier:
         reused = {
@@ -247,6 +259,7 @@ def _decide_unrecorded(
                 return Reuse(call.result)
     key = _key(past, attempt, position, name, value, batch)
     question = past.facts.questions.get(approval_id(key))
+    # An approval or denial applies to the arguments that the user has seen, and to no others.
     if question is not None and question.digest != approval_digest(name, value):
         recorded = f"an approval request: {question.prompt}"
         raise _mismatch(past, attempt, position, recorded, _rendered(name, value))

@@ -24,7 +24,7 @@ from agentbook.durable.runs.dispatching import ensure, halts_of, overrun, raise_
 from agentbook.durable.runs.idempotent_start import attachable, refuse_leftover_journal
 from agentbook.durable.runs.inputs import effective_snapshot, queued, waking_input
 from agentbook.durable.runs.liveness import holding_of, living_holder
-from agentbook.durable.runs.snapshots import CELL_TYPE, Final, Origin, RunSnapshot, StepSnapshot, StopRequest
+from agentbook.durable.runs.snapshots import Final, RunSnapshot, StopRequest
 from agentbook.durable.runs.storage import Versioned
 from agentbook.durable.runs.timers import arm_timers, now_of
 from agentbook.durable.runs.transitions import (
@@ -478,31 +478,6 @@ async def _save_and_wake(connection: Connection, current: Versioned, updated: Ru
 
 # A run held by a notebook cell is never dispatched to a worker. The cell's book acquires the run by writing its own id
 # into the snapshot with compare-and-swap. Another book checks whether that book is alive before taking over.
-
-
-def first_of_cell(
-    run: str,
-    *,
-    book: str,
-    created: str,
-    title: str | None = None,
-    origin: Origin | None = None,
-    agent: str | None = None,
-) -> RunSnapshot:
-    """Return the first snapshot of a run held by a cell. `agent` is set if the run wraps a single agent."""
-    labels = {"agent": agent} if agent else {}
-    return RunSnapshot(
-        run=run,
-        title=title,
-        what="workflow",
-        type=CELL_TYPE,
-        driver="cell",
-        book=book,
-        created=created,
-        step=StepSnapshot(),
-        origin=origin,
-        labels=labels,
-    )
 
 
 async def acquire(connection: Connection, first: RunSnapshot, *, takeover: bool = False) -> Versioned:

@@ -2,6 +2,16 @@
 
 Any number of engines share three streams: events from holders, fired timers, and inputs. Each engine also runs a
 periodic repair.
+
+Engines have no leader and take no lock. For each message, `Engine._advance` does the same four things in order:
+
+1. It computes the next snapshot with a pure function (`transitions.py`).
+2. It saves that snapshot by compare-and-swap, so only one of several engines succeeds.
+3. It performs the effects, such as the next dispatch. They are derived from the snapshot, and are idempotent.
+4. Its caller acknowledges the message.
+
+After a crash at any point, the message is redelivered, and the next engine either saves the snapshot or finds it saved
+and completes the effects.
 """
 
 from __future__ import annotations
@@ -318,6 +328,8 @@ class Engine:
                     if isinstance(trigger, Arrival) and await is_over(self._connection, trigger):
                         self.counts["dropped.input_over"] += 1
                         return
+                    # The save precedes the effects. If it loses to another engine or to a cancellation, nothing has
+                    # been dispatched for a state that never existed, and the loop decides again.
                     saved = await storage.save(self._connection, snapshot, current.seq)
                     if saved is None:
                         self.counts["lost"] += 1
@@ -357,6 +369,8 @@ class Engine:
 
     async def _effects(self, before: Versioned, saved: Versioned, trigger: StepEvent | Wake | Arrival) -> None:
         await ensure(self._connection, saved, new=True)
+        # After the save. An input that came earlier found the run still running and woke nothing, so it is looked for
+        # here. One that comes later finds the run waiting.
         await self._wake_if_input_queued(saved)
         if isinstance(trigger, Arrival) and not saved.snapshot.ended:
             await cancel_wait(self._connection, before.snapshot)

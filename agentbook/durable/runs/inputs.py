@@ -41,8 +41,6 @@ from agentbook.base.ids import (
     other_format,
     root_of,
     run_of,
-    try_id,
-    try_number,
 )
 from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.fenced_writer import Writer
@@ -212,8 +210,7 @@ async def submit(
     if existing is not None:
         return existing, False
     if snapshot.replaced:
-        following = try_id(run, try_number(run) + 1)
-        raise RunEnded(f"Run {run} is an earlier try, and takes no more messages. Use {following}, or a later try.")
+        raise RunEnded(snapshot.why_replaced)
     if snapshot.ended:
         raise RunEnded(f"Run {run} is {snapshot.status} and accepts no more inputs. Start another run.")
     if mode == "answer":

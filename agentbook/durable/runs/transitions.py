@@ -2,6 +2,9 @@
 
 Three triggers advance a run: a holder's event (`StepEvent`), a fired timer (`Wake`) and an input (`Arrival`).
 `_refusal` decides which events are accepted, and `_NEXT` maps each event type to its transition.
+
+Triggers arrive at least once, and in any order. Events are not fenced either: a stalled holder can publish one at any
+time. An event therefore names the record that it reports, and the journal's order decides whether it still counts.
 """
 
 from __future__ import annotations
@@ -111,17 +114,20 @@ def _refusal(run: RunSnapshot, event: StepEvent, legacy: bool) -> Reason | None:
     if run.ended:
         return "run_ended"
     if event.journal_seq is not None:
+        # A later record was accepted. A late copy of a pause, for example, would stop a run that has since resumed.
         if step.accepted_seq is not None and event.journal_seq < step.accepted_seq:
             return "superseded"
     elif event.dispatch is not None:
+        # A handler without a journal has no record to name, so its event names the dispatch.
         if event.dispatch != step.dispatch:
             return "superseded"
     elif not legacy:
+        # Such an event cannot be told from its own duplicate, which would advance the run twice.
         return "no_identity"
     if event.iteration != step.iteration:
         return "other_iteration"
-    # An advancing commit is accepted from any attempt. Journal order, not the engine's attempt counter, decides its
-    # race with a timeout.
+    # An advancing commit is accepted from any attempt. If a timeout has started the next attempt, but the commit was
+    # stored before that attempt's claim, then the claim is refused and the commit stands.
     if event.attempt != step.attempt and not (event.advancing and event.journal_seq is not None):
         return "other_attempt"
     return None

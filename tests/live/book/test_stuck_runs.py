@@ -21,8 +21,8 @@ from agentbook.book.reading.stuck_runs import why_stuck
 from agentbook.book.runtime.code_loading import load_source
 from agentbook.cli.app import app
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.control import first_of_cell
 from agentbook.durable.runs.engine import Engine
+from agentbook.durable.runs.snapshots import first_of_cell
 
 PLACEHOLDERS = {"VALUE": "blue", "TEXT": "Go on.", "N": "10", "FILE": "stuck_desk.py"}
 

@@ -366,7 +366,7 @@ def test_run_it_again_executes_one_call_and_the_reads_after_it(book, agent):
 
 @pytest.mark.rule("a-try-repeats-no-effect")
 def test_a_running_try_is_replaced_after_its_unsafe_call_and_starts_no_other(book, caplog, monkeypatch):
-    monkeypatch.setattr("agentbook.durable.runs.replacing._POLLS_BEFORE_NOTICE", 1)
+    monkeypatch.setattr("agentbook.reuse.replacing._POLLS_BEFORE_NOTICE", 1)
     gates["a"] = threading.Event()
     first = book.start(planned_agent("mail a", "mail b"), "go", cell="ask")
     wait_until(lambda: logged("mail"))

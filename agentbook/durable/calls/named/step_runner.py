@@ -24,7 +24,7 @@ from agentbook.base.errors import (
 )
 from agentbook.base.ids import step_key
 from agentbook.base.notices import notify
-from agentbook.durable.calls.gate import ForkDiverged
+from agentbook.durable.calls.gate import Diverged
 from agentbook.durable.calls.holds import Hold, halt_for_other_run
 from agentbook.durable.calls.named import agent_calls, parallel, reruns
 from agentbook.durable.calls.named.parallel import Completed
@@ -246,7 +246,7 @@ class StepRunner:
                 await self._wait_out(call, hold)
             else:
                 return False
-        except (ResumeHalt, StepMismatch, ForkDiverged):
+        except (ResumeHalt, StepMismatch, Diverged):
             take_back(calls, caller, group)
             raise
         return True

@@ -1,7 +1,12 @@
 """How a worker claims a run: read the journal, check the delivery, write a claim (internals/journal.md, Open).
 
-The claim is a compare-and-swap on the tail that was read. Its success proves that nothing was written meanwhile, and
-fences every earlier holder. The restart limit is enforced here too (`_enforce_restart_limit`).
+A claim is an ordinary append at the tail that was read (`fenced_writer.py`). Its success has two consequences:
+
+- Nothing was written between the read and the claim. So the new holder knows every call that has ever started.
+- The tail has moved. So every earlier holder is fenced, whether or not it is alive, and whether or not it knows.
+
+The fence does not prefer either writer: the latest claim wins. `check_delivery` therefore keeps a worker with an
+outdated task from claiming at all. Start reading at `open_journal`.
 """
 
 from __future__ import annotations
@@ -126,12 +131,17 @@ async def open_journal(
     place = request.place
     expected = _expected_fold(request, cache)
     while True:
+        # The fold is the state that the journal's records add up to (`fold.py`). Its tail comes from the stream's
+        # leader. If it is outdated anyway, the claim fails, and the loop reads again.
         fold = expected or await read_fold(connection, place.run, place.step, request.head, cache, request.accepted)
         expected = None
         check_delivery(request, fold)
+        # Delivery numbers cannot order two workers that have the same one, so ask whether the other is alive.
         previous = fold.holder if parent is None and fold.iteration == place.iteration else None
         if previous is not None and _has_same_delivery(request, previous) and await held():
             raise fenced_by(previous)
+        # The id is random, because a stalled holder and its successor have the same task, and share all its
+        # identifiers.
         claim_id = new_claim_id()
         writer = Writer(
             connection,
@@ -155,6 +165,8 @@ async def open_journal(
         try:
             await writer.append_claim(claim)
         except TailMoved:
+            # Another record came first. It may be a commit, or the intent of a call, so the decision above is void. If
+            # its writer is alive, a second claim would fence it for no reason.
             if await held():
                 raise await writer.fenced_signal() from None
             continue
@@ -188,12 +200,14 @@ async def _begin_turn(
     writer: Writer, request: JournalRequest, limits: Limits, services: Callable[[Writer], JournalServices]
 ) -> TurnJournal:
     """Deal with what earlier holders have left in a claimed journal, and return the journal."""
+    # The limit is checked after the claim, because only a holder can commit the failure.
     if not _has_open_sub_agent(writer.fold):
         # An open sub-agent records its progress in its own journal, so consecutive claims here prove nothing.
         await _enforce_restart_limit(writer, limits.restart_limit)
     journal = TurnJournal(writer, services(writer), max_calls=limits.max_calls)
     if request.on_open is not None:
         request.on_open(journal)
+    # Before any code runs. A retry could otherwise repeat an unsafe call whose outcome is still open.
     await _close_earlier_attempts(writer, request)
     return journal
 
@@ -243,15 +257,19 @@ def check_delivery(request: JournalRequest, fold: Fold) -> None:
     place = request.place
     holder = fold.holder
     if fold.replaced:
-        raise Stale(f"The next try has replaced run {place.run}.")
+        raise Stale(f"A newer run has replaced run {place.run}.")
     if holder is None:
         return
     newest = (holder.iteration, holder.attempt)
+    # The server may deliver a task long after the run has moved on. Its claim would fence the holder of newer work.
     if newest > (place.iteration, place.attempt) or holder.dispatch > request.dispatch:
         raise Stale(f"Run {place.run} has already reached turn {newest[0] + 1}, attempt {newest[1]}.")
+    # A holder may have died between its commit and its event. The turn must not be executed again, so the caller only
+    # publishes that event (`Turn.journal`).
     if fold.last_commit is not None and fold.last_commit.iteration >= place.iteration:
         raise Committed(fold.last_commit.seq)
     closed = fold.closed_by
+    # The same applies to a failed attempt and to a pause. Only the engine's next dispatch may continue after them.
     if isinstance(closed, Commit) and (closed.iteration, closed.attempt) == (place.iteration, place.attempt):
         raise Committed(closed.seq)
     if isinstance(closed, Pause) and holder.dispatch == request.dispatch:

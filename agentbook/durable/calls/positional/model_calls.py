@@ -1,4 +1,8 @@
-"""The model requests of a turn, which are identified by position (internals/journal.md, Replay rules)."""
+"""The model requests of a turn, which are identified by position (internals/journal.md, Replay rules).
+
+This is the simplest durable call. A request changes nothing outside, so it needs no intent: only its response is
+recorded, and a crash before that sends the request again. Start reading at `ModelCalls.respond`.
+"""
 
 from __future__ import annotations
 
@@ -86,15 +90,19 @@ class ModelCalls:
         code = self._journal.services.code
         if code is not None:
             response["code"] = code.for_model()
+        # The response is stored before the code sees it. A tool call that followed from an unstored response could not
+        # be replayed, because the model would answer differently the next time.
         record = await self._writer.append(draft(ModelResponse, response), what=f"the response of {name}")
         failpoint("after_model", record.iteration, name)
         counts.report(CallProgress(position, "model", name, "ran"))
+        # Return the stored form and not the original object, so that the first execution and a replay see equal values.
         return cast("Response", codec.decode(copied(record.response)))
 
     async def _admit_request(self, new: _NewRequest) -> gate.Use | None:
         place = self._writer.place
         key = call_key(place.run, place.step, place.iteration, new.position)
         use = await self._journal.admit_without_approval(gate.NewCall("model", new.model, "safe", new.digest, key))
+        # With no intent to write, nothing else would tell a fenced holder before the provider bills the request.
         if use is None:
             await self._writer.confirm_held()
         return use

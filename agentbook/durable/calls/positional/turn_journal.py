@@ -2,6 +2,12 @@
 
 Each call takes the next position in the turn. If a result is recorded at that position, it is returned. Otherwise the
 call runs and is recorded (internals/journal.md, Replay rules).
+
+A turn ends with one *commit*, which holds both the state and the next action. With two records, a crash between them
+could repeat a turn on its own result, or continue without that result. The next turn starts from the committed state,
+so a replay never executes more than one turn.
+
+Read `model`, `tools` and `commit`. The rest lets code pause, and stop when the run is taken away.
 """
 
 from __future__ import annotations
@@ -167,7 +173,7 @@ class TurnJournal:
 
         An unsafe step passes `replay`, which returns the state of its execution, and handles a `StepMismatch` itself.
         """
-        handled: tuple[type[JournalError], ...] = (gate.ForkDiverged,)
+        handled: tuple[type[JournalError], ...] = (gate.Diverged,)
         if replay is not None:
             handled += (StepMismatch,)
         elif call.replay == "unsafe":
@@ -185,6 +191,7 @@ class TurnJournal:
             await self.writer.before_call(call.name, call.key)
         if not isinstance(decision, gate.Halt):
             return decision
+        # Remember the error, so that `check` raises it at every later call. User code often catches all exceptions.
         if isinstance(decision.reason, JournalError) and not isinstance(decision.reason, handled):
             self._mismatch = self._mismatch or decision.reason
         raise decision.reason
@@ -303,6 +310,8 @@ class TurnJournal:
                 if prepared.policy.replay != "safe":
                     self._check_unsafe_tool(prepared.call.name)
         with self._using():
+            # All positions are taken before any call starts. They then follow the model's reply, and not the order in
+            # which concurrent calls happen to finish, which a replay could not reproduce.
             places = [(self.positions.take(), prepared) for prepared in calls]
             self._batch = ToolBatch(self.runner, lambda: self.pauses, limit, failed, offered)
             try:
@@ -362,6 +371,8 @@ class TurnJournal:
             "below": below,
         }
         fields |= {name: value for name, value in optional.items() if value is not None}
+        # This append decides the turn. Before it, a successor replays the turn. After it, `check_delivery` refuses
+        # every claim for this attempt. It is fenced like any other, so two holders cannot both commit.
         record = await self.writer.append(draft(Commit, fields), what="the state of the turn")
         failpoint("after_commit", record.iteration)
         return record
@@ -454,7 +465,7 @@ class TurnJournal:
         """Record the outcomes of cancelled calls: a ``Cancelled`` error for a safe call, unknown for an unsafe one."""
         await self.runner.close_interrupted_calls()
         if self.cancelled:
-            with suppress(Fenced):  # by the next try or a purge. No replay needs these records
+            with suppress(Fenced):  # by a newer run or a purge. No replay needs these records
                 await self.requests.record_cancelled()
 
     async def record_known(self, *, by_stop: bool = False) -> None:
@@ -515,6 +526,7 @@ class TurnJournal:
         try:
             yield
         except Signal as signal:
+            # A signal ends this holder's work, even if user code catches it.
             self.writer.end(signal)
             raise
         except JournalError as error:

@@ -82,7 +82,7 @@ def test_a_fork_replays_without_its_original(book, monkeypatch):
     run.wait()
     fork = run.fork(at="look", value="lost", code=clerk)
     fork.wait()
-    monkeypatch.setattr("agentbook.agents.worker.interceptors._cache", {})  # as in another process
+    monkeypatch.setattr("agentbook.reuse.earlier_runs._cache", {})  # as in another process
     assert_replays(fork, clerk)
 
 

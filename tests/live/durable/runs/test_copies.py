@@ -26,6 +26,7 @@ from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.cli.app import app
 from agentbook.durable.runs import backups, control, idempotent_start, storage
 from agentbook.durable.runs.dispatching import ensure
+from agentbook.durable.runs.snapshots import first_of_cell
 from agentbook.durable.runs.suspended_copies import in_a_copy
 from agentbook.jetstream.client import stream_backups, streams
 from agentbook.jetstream.client.connection import connect
@@ -173,7 +174,7 @@ def test_unfinished_runs_of_a_copy_are_suspended_until_resumed(opened, caplog):
     book.core.service.call(
         control.acquire,
         book.core.connection,
-        control.first_of_cell("cell", book="gone", created=book.runs()[0].created),
+        first_of_cell("cell", book="gone", created=book.runs()[0].created),
     )
     old = id_of(book)
     book.close()  # its server runs on

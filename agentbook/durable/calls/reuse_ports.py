@@ -1,0 +1,77 @@
+"""What a turn's calls need from the package `reuse`, which answers calls from earlier runs and may not be imported."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Protocol
+
+from pydantic import JsonValue
+
+from agentbook.durable.calls.code_fingerprints import Declared
+from agentbook.durable.calls.gate import Decision, NewCall
+from agentbook.durable.journal.records import CallCode
+
+
+class CopiedStop(Protocol):
+    """A stop that ended the same turn of an earlier run. The attributes are those of the record `Stopped`."""
+
+    by: str | None
+    text: str
+    after_error: bool
+    replied: bool
+    """True if the turn's model request had already returned."""
+
+
+class CopiesPort(Protocol):
+    """An interceptor that answers from an earlier run, and also supplies that run's messages and stops."""
+
+    def __call__(self, call: NewCall) -> Decision | None: ...
+
+    @property
+    def stop(self) -> CopiedStop | None:
+        """The stop that must end this turn, or None."""
+        ...
+
+    @property
+    def has_inputs(self) -> bool:
+        """False if `inputs_at` has no message for any place."""
+        ...
+
+    def inputs_at(self, iteration: int, position: int, before: str | None, *, diverged: bool) -> list[dict[str, Any]]:
+        """Return the messages to queue at a position, or before a named step, as arguments of `inputs.submit`.
+
+        Args:
+            diverged: True if this run has sent a model request of its own.
+        """
+        ...
+
+    def note_inputs(self, request_ids: Iterable[str]) -> None:
+        """Learn of the messages that have joined the conversation."""
+
+    def is_before_point(self, iteration: int) -> bool:
+        """Return True if the run follows the earlier one through this whole turn, so that new messages must wait."""
+        ...
+
+    def copied_changes(self, key: str) -> dict[str, JsonValue]:
+        """Return the arguments that a reviewer replaced in the earlier call that has answered call `key`."""
+        ...
+
+    def hook_result(self, length: int) -> JsonValue:
+        """Return the `HistoryEdited.value` for a conversation of this length, or None to call the history hook."""
+
+
+class CodePort(Protocol):
+    """Describes the code behind a call for the call's record, so that a later run can tell whether it was edited.
+
+    Attributes:
+        agent: the turn's agent, once it has started.
+    """
+
+    agent: Declared | None
+
+    def declare(self, name: str, function: object) -> None:
+        """Name the function of a tool that the agent's definition does not list."""
+
+    def for_model(self) -> CallCode: ...
+
+    def for_tool(self, name: str, *, read_only: bool) -> CallCode: ...

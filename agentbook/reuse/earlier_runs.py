@@ -1,0 +1,132 @@
+"""`EarlierRuns`: the worker's `ReusePort`. It chooses a turn's interceptors, and reads what they need to decide."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TypeVar, cast
+
+from pydantic import JsonValue
+
+from agentbook.agents.worker.interceptors import ReuseInterceptors
+from agentbook.base.ids import root_of
+from agentbook.durable.calls.gate import Interceptor
+from agentbook.durable.calls.reuse_ports import CodePort, CopiesPort
+from agentbook.durable.journal import state_store
+from agentbook.durable.journal.fenced_writer import Writer
+from agentbook.durable.journal.payloads import fetch_value, store_value
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.history.stored_calls import read_histories
+from agentbook.jetstream.client.connection import Connection
+from agentbook.models.model import current_answering
+from agentbook.reuse.call_code import TurnCode
+from agentbook.reuse.forks import ForkInterceptor, ForkScope, has_had_effect, instructions_in
+from agentbook.reuse.originals import Original
+from agentbook.reuse.tries import TryInterceptor
+from agentbook.reuse.try_ledger import Ledger, Progress
+
+Calls = TypeVar("Calls", bound=Original)
+
+_CACHED = 8
+_cache: dict[str, Original] = {}
+
+
+async def load_calls(connection: Connection, run: str, blob: JsonValue, kind: type[Calls]) -> Calls:
+    """Read a fork's `Original` or a try's `Ledger`. Each message to the run needs it, so the latest ones are cached."""
+    if blob is None:
+        return kind()
+    name = str(blob)
+    calls = _cache.pop(name, None)
+    if not isinstance(calls, kind):
+        calls = kind.model_validate_json(await fetch_value(connection, root_of(run), blob))
+    _remember(name, calls)
+    return calls
+
+
+async def store_ledger(connection: Connection, run: str, data: bytes) -> JsonValue:
+    """Store the serialized ledger of a try that is about to start, and return the reference to it."""
+    blob = cast("JsonValue", {"$blob": await store_value(connection, run, data, "the calls of the earlier tries")})
+    ledger = Ledger.model_validate_json(data)
+    await state_store.keep(connection, run, ledger.stored_values())
+    _remember(str(blob), ledger)
+    return blob
+
+
+def _remember(name: str, calls: Original) -> None:
+    _cache[name] = calls
+    for old in list(_cache)[:-_CACHED]:
+        _cache.pop(old, None)
+
+
+class EarlierRuns:
+    """What a fork or a try knows of earlier runs, and how much of that it has used.
+
+    The turns that one holder executes in a row share it with their sub-agents, so the journals are read only once.
+
+    Attributes:
+        original: set for a fork.
+        ledger: set for a try that has earlier ones.
+        copier: set in a check. It creates the interceptor that takes the place of a try's.
+    """
+
+    __slots__ = ("_loading", "copier", "ledger", "original", "progress")
+
+    def __init__(self) -> None:
+        self.original: Original | None = None
+        self.ledger: Ledger | None = None
+        self.progress: Progress | None = None
+        self.copier: Callable[[Writer, TurnCode | None], CopiesPort] | None = None
+        self._loading: asyncio.Lock | None = None
+
+    def enter(self, run: RunSnapshot) -> None:
+        if run.fork is not None:
+            ForkScope(run.run, run.fork).enter()
+
+    def call_code(self, run: RunSnapshot) -> TurnCode | None:
+        """A later try may reuse the calls of a try or a fork, so their records describe their code."""
+        return TurnCode() if run.as_try or run.fork else None
+
+    async def load(self, connection: Connection, run: RunSnapshot) -> None:
+        blob = run.as_try and run.as_try.ledger
+        if self.progress is not None or not (blob or run.fork):
+            return
+        if run.fork is not None:
+            self.original = await load_calls(connection, run.run, run.fork.calls, Original)
+        if blob:
+            self.ledger = await load_calls(connection, run.run, blob, Ledger)
+        self.progress = Progress(self.ledger or Ledger())
+        self._loading = asyncio.Lock()
+
+    def interceptors(self, run: RunSnapshot, writer: Writer, code: CodePort | None) -> ReuseInterceptors:
+        """Ask the earlier tries first, then the fork's original, and a recording last."""
+        assert isinstance(code, TurnCode | None), "`call_code` has created it"
+        fork = None
+        if self.progress and run.fork and self.original is not None:
+            fork = ForkInterceptor(run.fork, self.original, writer, self.progress)
+        tries = self.copier and self.copier(writer, code)
+        if self.progress and code and self.ledger is not None:
+            tries = TryInterceptor(run, self.ledger, writer, self.progress, code)
+        first = tuple(filter(None, (tries, fork)))
+        holds = () if fork is None else (fork,)
+        return ReuseInterceptors(first, holds, copies=tries or fork, last=_recording)
+
+    async def catch_up(self, connection: Connection, run: RunSnapshot, writer: Writer) -> None:
+        if self._loading is None or self.progress is None:
+            return
+        async with self._loading:
+            holder = writer.fold.holder
+            is_new = writer.parent is None and holder is not None and holder.head is None
+            has_calls = self.ledger is not None or (self.original is not None and self.original.calls)
+            if has_calls and not (is_new or self.progress.is_read):
+                _, calls = await read_histories(connection, run)
+                self.progress.read(calls)
+                if run.fork is not None:
+                    self.progress.has_new_effect |= has_had_effect(run.fork, calls)
+            self.progress.is_read = True
+
+    def instructions(self, run: RunSnapshot, declared: str) -> str:
+        return instructions_in(run.fork, run.run, declared)
+
+
+def _recording() -> Interceptor | None:
+    return current_answering().interceptor
