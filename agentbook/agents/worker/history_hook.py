@@ -40,7 +40,8 @@ async def edited_history(agent: Agent, journal: TurnJournal, messages: list[Mess
         if journal.writer.before_call:
             await journal.writer.before_call("history", "")
         copies = None if isinstance(agent.history, KeepRecent) else journal.services.copies  # that one costs nothing
-        result = (copies and copies.hook_result(len(messages))) or await _call_hook(agent, messages)
+        copied = None if copies is None else copies.hook_result(len(messages))
+        result = copied or await _call_hook(agent, messages)
         if record is not None or result != list(range(len(messages))):
             edit = HistoryEdited(length=len(messages), value=result)
             record = await journal.writer.append(edit, what="the result of the history hook")

@@ -214,7 +214,7 @@ class Turn:
             self.stop(settled)
             await self.events.publish_again(settled.seq)
             raise
-        # The state comes from the last commit and not from the snapshot, because only the journal is fenced.
+        # Start from the last commit's state. The replay repeats whatever an interrupted holder has done to it since.
         self.state.serialized = journal.writer.fold.state
         await reuse.catch_up(self.connection, self.root, journal.writer)
         if self._signal is not None:
