@@ -238,7 +238,7 @@ export class Transcript {
     if (!row.open || !row.isConnected) return;
     const preview = [...row.querySelectorAll(":scope > :not(summary, .ab-lead)")];
     preview.forEach((node) => node.remove());
-    held.panel ??= new Panel(held.entry, this.send, preview);
+    held.panel ??= new Panel(held.entry.position, this.send, preview);
     row.append(held.panel.root);
     held.panel.load();
   }

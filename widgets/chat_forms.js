@@ -127,36 +127,5 @@ export class Repeater {
   }
 }
 
-// The "Sample 20×" `button` of a model call. Its `form` shows the cost, and sends nothing until that is confirmed.
-export class Sampler {
-  /** @param {string} position @param {ab.Send} send */
-  constructor(position, send) {
-    this.ask = (type, show) => {
-      const done = (error, reply) => this.form.replaceChildren(...(error ? [wrong(error)] : show(reply.text)));
-      // Quiet, because sampling takes long although the kernel is not busy.
-      send({ type, position }, done, type === "sample");
-    };
-    const onclick = (event) => event.detail > 1 || this.toggle();
-    this.button = make("button", { type: "button", "aria-expanded": "false", onclick }, "Sample 20×");
-    this.form = make("div", { class: "ab-forking", role: "status", hidden: true });
-  }
-
-  toggle() {
-    this.form.hidden = !this.form.hidden;
-    this.button.setAttribute("aria-expanded", !this.form.hidden);
-    if (this.form.hidden) return;
-    this.form.replaceChildren(dim("Loading…"));
-    const confirm = make("button", { type: "button", class: "ab-primary", onclick: () => this.sample() });
-    confirm.textContent = "Send the requests";
-    this.ask("estimate", (cost) => [confirm, dim(`${cost}. No tool runs, and earlier samples are reused.`)]);
-  }
-
-  sample() {
-    this.form.replaceChildren(dim("Sampling…"));
-    this.button.focus();
-    this.ask("sample", (counts) => [make("pre", { class: "ab-samples", tabindex: 0 }, counts)]);
-  }
-}
-
 const dim = (text) => make("span", { class: "ab-dim" }, text);
 const wrong = (error) => make("div", { class: "ab-wrong", role: "alert" }, `✗ ${error}`);

@@ -1,18 +1,18 @@
 // The panel that opens on a call. `agentbook/views/chat/call_panel.py` renders its tabs.
 
-import { Forker, Repeater, Sampler } from "./chat_forms.js";
+import { Forker, Repeater } from "./chat_forms.js";
 import { bdi, copyable, make } from "./dom.js";
 import { Tabs } from "./tabs.js";
 
 export class Panel {
   // `preview` is shown until the tabs arrive, because a request waits while the kernel runs a cell.
-  /** @param {{ position: string, kind: string }} call @param {ab.Send} send @param {Element[]} preview */
-  constructor({ position, kind }, send, preview = []) {
+  /** @param {string} position @param {ab.Send} send @param {Element[]} preview */
+  constructor(position, send, preview = []) {
     this.position = position;
     this.send = send;
     this.forker = new Forker(position, send);
     this.repeater = new Repeater(position, send);
-    const actions = [this.repeater, ...(kind === "model" ? [new Sampler(position, send)] : []), this.forker];
+    const actions = [this.repeater, this.forker];
     this.tabs = new Tabs("Details of the call", (name, label) => {
       this.body.setAttribute("aria-label", label);
       this.body.replaceChildren(...copyable(this.contents.get(name)));
@@ -65,7 +65,7 @@ export class Drawer {
     this.send({ type: "panel", position }, (error, reply) => {
       this.showError(error);
       if (error || position !== this.position) return;
-      const panel = new Panel({ position, kind: reply.kind }, this.send);
+      const panel = new Panel(position, this.send);
       panel.show(reply);
       const close = make("button", { type: "button", class: "ab-close", onclick: () => this.close() }, "Close");
       this.root.replaceChildren(make("div", { class: "ab-drawn" }, bdi(reply.title), close), panel.root);

@@ -96,7 +96,6 @@ declare namespace ab {
     message: string;
     entries: Entry[];
     hidden: number;
-    kind: string;
     title: string;
     tabs: [name: string, label: string, html: string][];
     again?: "read" | "effect";

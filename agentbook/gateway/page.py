@@ -22,7 +22,7 @@ from agentbook.agents.authoring.agents import BaseAgent, SubAgent
 from agentbook.base.errors import AgentbookError
 from agentbook.book import Book
 from agentbook.book.live.book_follower import LiveRuns
-from agentbook.book.live.chat_actions import act, act_on_book, sample
+from agentbook.book.live.chat_actions import act, act_on_book
 from agentbook.book.live.fork_actions import compare_with_other, edit_or_fork
 from agentbook.book.live.presenters import (
     CardPresenter,
@@ -125,8 +125,6 @@ class Pages:
         if message.type == "compare":
             return await self._compare(run, message)
         target = await handle(self._book, run)
-        if message.type in ("estimate", "sample"):
-            return await sample(target, message.model_dump())
         if message.type in ("edit", "fork"):
             return await edit_or_fork(target, message.model_dump(), caller.name)
         if await act(target, message.model_dump(), caller.name, only=caller.run):

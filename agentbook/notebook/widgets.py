@@ -38,7 +38,7 @@ from agentbook.base.settings import Settings, VisitorRight
 from agentbook.book import Book, Run
 from agentbook.book.listings import WaitingList
 from agentbook.book.live.book_follower import LiveRuns
-from agentbook.book.live.chat_actions import act, act_on_book, sample
+from agentbook.book.live.chat_actions import act, act_on_book
 from agentbook.book.live.followers import report
 from agentbook.book.live.fork_actions import compare_with_other, edit_or_fork, message_in
 from agentbook.book.live.presenters import (
@@ -563,8 +563,6 @@ class CardWidget(LiveWidget):
         elif kind == "compare":
             comparison = await compare_with_other(run, self._frame(), self._card.message)
             reply["comparison"] = comparison._repr_html_()
-        elif kind in ("estimate", "sample"):
-            reply = await sample(run, message)
         elif kind in ("edit", "fork"):
             reply = await edit_or_fork(run, message)
             if "run" in reply:

@@ -448,14 +448,3 @@ def test_a_call_is_approved_with_other_arguments_and_then_edited_and_forked(serv
     button(page, "Back to the original").click()
     shows(page, "Refunded 590.", ".ab-entry.ab-agent")
     assert (paid, len(served.book.runs())) == ([590], 2)
-
-    before = model.requests
-    page.locator(".ab-model .ab-called").first.click()
-    button(page, "Sample 20×").click()
-    shows(page, "20 requests to scripted", ".ab-forking[role=status]")
-    shoot(page, "sample-cost")
-    assert model.requests == before
-    button(page, "Send the requests").click()
-    shows(page, "20/20", ".ab-samples")
-    shoot(page, "samples")
-    assert model.requests == before + 20

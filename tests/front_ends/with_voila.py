@@ -176,7 +176,7 @@ book.start(hasty, "Refund order 42.", conversation=True)
     expect(asking.locator(".ab-answers").get_by_role("button")).to_have_text(["Approve", "Deny…", "More"])
     asking.locator(".ab-model summary").last.click()
     expect(asking.get_by_role("tab", name="Response")).to_be_visible()
-    expect(asking.get_by_role("button", name=re.compile("fork|Sample|Cancel"))).to_have_count(0)
+    expect(asking.get_by_role("button", name=re.compile("fork|Cancel"))).to_have_count(0)
 
 
 def test_a_visitor_approves_the_call_of_a_waiting_cell_and_forks_if_the_author_allows_it(workspace, new_page):

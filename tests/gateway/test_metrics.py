@@ -14,6 +14,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from support.deadlines import DEADLINE
 from support.gateways import environment_of, serving
+from support.model_steps import model_step
 from support.processes import wait_until
 from typer.testing import CliRunner
 
@@ -22,7 +23,6 @@ from agentbook import Agent, ModelReply, ScriptedModel, tool, workflow
 from agentbook.base.errors import JournalUnavailable, OutcomeUnknown
 from agentbook.book.monitoring.metrics import METRICS, MetricsReader
 from agentbook.cli.app import app
-from agentbook.durable.calls.step_roles import model_step
 from agentbook.gateway.server import Server
 
 USAGE = {"input_tokens": 10, "output_tokens": 3, "cost": 0.25}

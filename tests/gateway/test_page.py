@@ -46,8 +46,7 @@ def test_a_message_needs_the_right_for_what_it_does(gateway):
         assert send(reader, run.id, kind).status_code == 403
     for kind in ("resolve", "rule", "raise", "resume", "retry", "cancel", "edit_arguments", "pretend", "edit", "fork"):
         assert send(talker, run.id, kind).status_code == 403
-    for kind in ("estimate", "sample", "dismiss"):
-        assert send(talker, run.id, kind).status_code == 403
+    assert send(talker, run.id, "dismiss").status_code == 403
     assert "no longer halted" in send(talker, run.id, "withdraw_and_resume").text
     assert send(gateway.http, run.id, "run_again").status_code == 422
     send(reader, run.id, "cancel", part="graph")  # a tab's message needs only the right to read, and is no command
@@ -85,7 +84,7 @@ def test_another_gateway_answers_a_page_in_its_readers_name(gateway):
     run = gateway.book.start(agent, "Pay.")
     with watching(gateway.http, run=run.id) as told, serving(gateway.book) as other:
         ada, subject = other.client(other.issue("ada", "talk")), first_ask(told)["subject"]
-        assert send(ada, run.id, "panel", position="1.0").json()["kind"] == "model"
+        assert send(ada, run.id, "panel", position="1.0").json()["type"] == "panel"
         assert send(ada, run.id, "say", mode="steer", text="Hurry.", request="r", by="eve").status_code == 200
         assert send(ada, run.id, "approve", subject=subject).json() == {"type": "done", "id": "1"}
         assert any("paid" in message.get("entry", {}).get("html", "") for message in told)

@@ -35,7 +35,6 @@ from pydantic_evals import Case, Dataset
 import pytest
 from agentbook import ModelReply, RunHalted, workflow
 from agentbook.base.state.values import StoredValue
-from agentbook.book.sampling.sample_counts import Explanation
 from agentbook.crashlab.trials import CallCounts, Exploration, Trial
 from agentbook.crashlab.tutorial import fence
 from agentbook.durable.calls.rereads import Checked
@@ -190,7 +189,6 @@ VIEWS = [
     ("BaseAgent", "reader", []),
     ("Graph", "display(*(dataclasses.replace(done.graph(), shown_as=to) for to in (None, 'svg', 'mermaid')))", []),
     ("Comparison", "display(agentbook.compare(done, greeted), agentbook.compare(done, greeted, halted))", []),
-    ("_Plot", "display(done.sample(done.calls()[-1], 1), Explanation('r', 1, 1, {EVIL: 0}, [EVIL], []))", []),
     ("Exploration", "Exploration('fails', [trial])", []),
     ("Grade", "grade = fence.check(1, student)\ndisplay(grade, SVG(grade.svg()))", []),
     ("", "print(command('pending'), command('show', done.id), command('runs'), command('calls', kept.id, '1.1'))", []),

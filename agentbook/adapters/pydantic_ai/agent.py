@@ -18,7 +18,7 @@ from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel
 from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
 
-from agentbook import Budget, ConfigError, LoopBounds, ProviderModel, RetryPolicy, Tool
+from agentbook import Budget, ConfigError, LoopBounds, RetryPolicy, Tool
 from agentbook.adapters import api
 from agentbook.adapters.api import OnUnknown, Replay, SessionAgent
 from agentbook.adapters.pydantic_ai.deps import SharedDeps
@@ -130,9 +130,6 @@ class PydanticAgent(SessionAgent):
         if isinstance(self._model, Model):
             return self._model.model_id
         return self._model or ""
-
-    def models(self, settings: dict[str, Any]) -> Sequence[ProviderModel]:
-        return [] if self._model is None else [ProviderModel(self._model, settings=settings)]
 
     @property
     def returns(self) -> object:

@@ -77,10 +77,6 @@ class BaseAgent(Declared):
         """The agent's own credentials, each with its name. Only its runs redact them: they may be a customer's."""
         return {}
 
-    def models(self, settings: dict[str, Any]) -> Sequence[Model]:
-        """Return the models that may have received a request with these `settings`, for `Run.sample`."""
-        return ()
-
     @property
     def replays(self) -> dict[str, Replay]:
         return {entry.name: entry.policy.replay for entry in self.tools}
@@ -361,9 +357,6 @@ class Agent(BaseAgent):
     def _fixed_instructions(self) -> str:
         return self.instructions
 
-    def models(self, settings: dict[str, Any]) -> Sequence[Model]:
-        return self.model, *getattr(self.model, "fallback", ())
-
     def prepare(self, redactor: Redactor) -> None:
         model = answering(self.model)
         if is_remote(model):
@@ -376,7 +369,7 @@ class Agent(BaseAgent):
     @property
     def secrets(self) -> Mapping[str, str]:
         found: dict[str, str] = {}
-        for model in self.models({}):
+        for model in (self.model, *getattr(self.model, "fallback", ())):
             found |= credentials_of(getattr(model, "settings", None))
         if is_remote(self.model):
             found |= self.model.secrets()

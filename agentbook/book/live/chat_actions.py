@@ -12,13 +12,9 @@ from agentbook.book import Book, Run, tries
 from agentbook.book.commands import operations
 from agentbook.book.commands.options import ResumeFilters
 from agentbook.book.commands.typed_answers import current_user, json_or_text
-from agentbook.book.run import sampler_of
-from agentbook.durable.calls.named.step_functions import in_thread
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import Waiting, waiting_in
 from agentbook.views.messages import Message
-
-_SAMPLES = 20
 
 
 async def act(run: Run, message: Mapping[str, object], by: str | None = None, *, only: str | None = None) -> bool:
@@ -87,23 +83,6 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
         case _:
             return False
     return True
-
-
-async def sample(run: Run, message: Mapping[str, object]) -> Message:
-    """Handle "Sample 20×" for a model call: ``estimate`` returns the cost, and ``sample`` the counted decisions."""
-    from agentbook.book.sampling import sample_counts  # lazy, as in `Run.sample`
-    from agentbook.book.sampling.sampler import Sampling
-
-    def describe() -> str:
-        call = _text(message, "position")
-        sampler = sampler_of(run, call, None, "", True, quiet=True)
-        if message.get("type") == "sample":
-            return repr(sample_counts.sample(sampler, _SAMPLES))
-        planned = Sampling(sampler.call, sampler.model, [sampler.unchanged], _SAMPLES, bool)
-        return planned.estimate(confirm=True)
-
-    text = await in_thread(describe, [], {})
-    return {"type": "done", "id": str(message.get("id")), "text": str(text)}
 
 
 async def act_on_book(book: Book, message: Mapping[str, object], by: str | None = None) -> Message | None:

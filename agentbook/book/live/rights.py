@@ -36,8 +36,6 @@ RIGHTS: dict[str, ViewRight] = {
     "pretend": "run",
     "edit": "run",
     "fork": "run",
-    "estimate": "run",
-    "sample": "run",
 }
 """The messages of a run's card, in a notebook and on the web page."""
 

@@ -106,11 +106,6 @@ class Definitions:
                 "same book: `agentbook worker FILE`.",
             )
 
-    def known_code(self, name: str) -> list[object]:
-        """Return the definitions that this book has started or registered, and those of this name in variables."""
-        executing = {started.what for started in list(self._runtime.worker.known.runs.values())}
-        return [*self.started, *executing, *self.named.values(), *variables_named(name).values()]
-
     def renew(
         self, run_id: str, *, resumed: bool = False, begin: bool = False, force: bool = False, bulk: bool = False
     ) -> None:

@@ -14,7 +14,6 @@ from typing import Any, Generic, ParamSpec, Protocol, TypeVar
 from pydantic import JsonValue
 
 from agentbook.base import codec, tracing
-from agentbook.base.usage import amounts
 from agentbook.durable.calls.gate import Use
 from agentbook.durable.journal.model_requests import RequestPart, digest_of, parts_of
 from agentbook.durable.journal.records import Replay, Role
@@ -22,7 +21,6 @@ from agentbook.durable.journal.records import Replay, Role
 log = logging.getLogger(__name__)
 
 P = ParamSpec("P")
-T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 
@@ -68,8 +66,8 @@ class WithRole(Generic[P, T_co]):
             return []
 
     def with_request(self, parts: Sequence[RequestPart]) -> WithRole[P, T_co]:
-        """Add the digest of a model request to the role. An adapter's request without `sent` equals no other."""
-        if self.role.kind != "model" or (self.role.form and not parts):
+        """Add the digest of a model request to the role. A request without `sent` equals no other."""
+        if self.role.kind != "model" or not parts:
             return self
         digest = codec.digest([self.role.name, digest_of(parts)])
         return replace(self, role=self.role.model_copy(update={"request": digest}))
@@ -95,13 +93,3 @@ def step_span(
     if role.kind == "tool":
         return tracing.tool_span(role.name, role.call_id or name, attributes, redact)
     return tracing.NO_SPAN
-
-
-def model_step(function: Callable[P, T], model: str, sent: Callable[..., object] | None = None) -> Callable[P, T]:
-    """Mark the function of a safe step as a model request. It returns a dumped `ModelReply`. See `WithRole.sent`."""
-    return WithRole(function, Role(kind="model", name=model), read=_usage_of, sent=sent)
-
-
-def _usage_of(reply: Mapping[str, Any]) -> dict[str, object]:
-    usage = reply.get("usage")
-    return {} if usage is None else {"usage": amounts(usage)}

@@ -561,7 +561,7 @@ def panel(opened: Panel, request: str) -> Message:
     call = opened.call
     title = visible(" ".join(dict.fromkeys([call.position, call.name])), 200)
     tabs: JsonValue = [[*tab] for tab in opened.live()]
-    return {"type": "panel", "id": request, "kind": call.kind, "title": title, "tabs": tabs}
+    return {"type": "panel", "id": request, "title": title, "tabs": tabs}
 
 
 def done(request: str) -> Message:

@@ -201,8 +201,6 @@ class Calls:
             "calls": run.calls,
             "prove": run.prove,
             "fork": run.fork,
-            "sample": lambda: run.sample(0, 1),
-            "why": lambda: run.why(0, "look", 1),
             "export": lambda: run.export(Path(book.settings.dir) / "run.jsonl"),
             "timeline": lambda: run.timeline,
             "state": lambda: run.state,

@@ -2,10 +2,10 @@
 
 import pytest
 from support.deadlines import DEADLINE
+from support.model_steps import model_step
 
 from agentbook import Agent, Budget, ModelReply, ScriptedModel, ToolCall, sub_agent, tool
 from agentbook.base.errors import LimitReached
-from agentbook.durable.calls.step_roles import model_step
 from agentbook.models import ToolRequest
 
 

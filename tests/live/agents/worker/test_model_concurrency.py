@@ -74,8 +74,7 @@ def test_books_share_the_limit_and_a_cancel_or_a_stop_frees_exactly_its_own_slot
     wait_until(lambda: len(gauge.seen) == 4)
     gauge.opened.set()
     assert [run.wait() for run in runs[4:]] == ["Done."] * 4
-    runs[4].sample(0, 4)
-    assert (max(gauge.seen), len(gauge.seen)) == (2, 10)
+    assert (max(gauge.seen), len(gauge.seen)) == (2, 6)
 
 
 def test_an_error_a_backoff_and_a_sub_agent_hold_no_slot(book):

@@ -1,4 +1,0 @@
-"""Sending a recorded model request again, and counting the model's decisions.
-
-This package is internal. Import public names from `agentbook`.
-"""

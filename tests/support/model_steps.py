@@ -1,0 +1,9 @@
+"""A step that counts as a model request, as the steps of an adapter do."""
+
+from agentbook.durable.calls.step_roles import WithRole
+from agentbook.durable.journal.records import Role
+
+
+def model_step(function, model):
+    """Mark `function`, which returns a dict with ``usage``, as a request to `model`."""
+    return WithRole(function, Role(kind="model", name=model), read=lambda reply: {"usage": reply["usage"]})
