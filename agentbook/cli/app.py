@@ -56,7 +56,7 @@ _BY_TOPIC: dict[str, list[str]] = {
     ],
     "Effects": ["runs.effects", "runs.resolve_key", "runs.release"],
     "Audit": ["runs.journal", "proofs.prove", "proofs.verify", "proofs.key"],
-    "Deploy": ["serve.serve", "serve.token", "check_deploy.check_deploy"],
+    "Deploy": ["serve.serve", "serve.token"],
     "Server": ["server.up", "server.down", "server.status", "backups.backup", "backups.restore", "runs.dead"],
 }
 """The other commands, which ``agentbook --help`` only names."""

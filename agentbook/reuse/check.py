@@ -21,7 +21,6 @@ from agentbook.base import codec
 from agentbook.base.errors import CancelSignal, ModelError, Signal
 from agentbook.base.ids import OPENING
 from agentbook.durable.calls.gate import Decision, NewCall, NewStep, Reread, Use, refuse_new_call
-from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.rereads import Checking, WhyNotRun
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.payloads import filled
@@ -34,7 +33,6 @@ from agentbook.history.calls import Call
 from agentbook.history.exchanges import by_message
 from agentbook.history.run_history import History
 from agentbook.jetstream.client.connection import Connection
-from agentbook.jetstream.client.streams import PAYLOADS
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.reuse import originals
 from agentbook.reuse.call_code import TurnCode
@@ -112,7 +110,7 @@ class Check(DryRun):
         fields = {name: getattr(run, name) for name in _KEPT_FIELDS}
         step = StepSnapshot(loop=run.step.loop, self_timed=True)
         first = RunSnapshot(**fields, driver="parent", created=now_of(live), step=step, as_try=Try())
-        super().__init__(Overlay(live, only=PAYLOADS), redactor, first, agent)
+        super().__init__(Overlay(live), redactor, first, agent)
         self.earlier.copier = partial(_CheckInterceptor, self)
         self.past = past
         self.reads = reads
@@ -183,10 +181,10 @@ class Check(DryRun):
             return ""
         return codec.digest(output)
 
-    async def _hold(self, journal: TurnJournal, name: str, key: str) -> None:
+    async def _hold(self, name: str, key: str) -> None:
         if key and key not in self.permitted:
             self._has_held.set()
-            await super()._hold(journal, name, key)
+            await super()._hold(name, key)
 
 
 class _CheckInterceptor(Copier):

@@ -1,4 +1,4 @@
-"""Replay a turn without effects, for `assert_replays` and `agentbook check-deploy`.
+"""Replay a turn without effects, for `assert_replays` and the checks of `check.py`.
 
 The turn is executed as a worker would execute it after a crash, with two differences: it writes to a scratch book, and
 each call that would start is held forever (`Writer.before_call`). A fork could not do this job. It starts with an empty
@@ -10,8 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, suppress
-from functools import partial
-from typing import NamedTuple
 
 from agentbook.agents.authoring import Runnable
 from agentbook.agents.worker.attempt import attempt
@@ -37,28 +35,18 @@ _PATIENCE = 1.0
 _POLL = 0.01
 
 
-class HeldCall(NamedTuple):
-    """A call that a worker would have started."""
-
-    journal: TurnJournal
-    name: str
-    key: str
-
-
 class DryRun:
     """One replay of a run's current turn, including its open sub-agents. Use it on a `UserLoop`.
 
     Attributes:
-        journals: the journals that the replay has opened, the run's own first.
-        held: the new calls, in order.
+        held: the names of the calls that a worker would have started, in order.
         error: the exception that has left the run's code, if any.
         cache: may be given the journal's fold beforehand, which saves reading the journal.
     """
 
     def __init__(self, book: ScratchBook, redactor: Redactor, run: RunSnapshot, code: Runnable) -> None:
         self.run = run
-        self.journals: list[TurnJournal] = []
-        self.held: list[HeldCall] = []
+        self.held: list[str] = []
         self.error: Exception | None = None
         self.log = ReplayLog()
         self.cache = FoldCache()
@@ -119,11 +107,11 @@ class DryRun:
             raise
 
     def _watch(self, journal: TurnJournal) -> None:
-        self.journals.append(journal)
-        journal.writer.before_call = partial(self._hold, journal)
+        journal.writer.before_call = self._hold
 
-    async def _hold(self, journal: TurnJournal, name: str, key: str) -> None:
-        self.held.append(HeldCall(journal, name, key))
+    async def _hold(self, name: str, key: str) -> None:
+        del key
+        self.held.append(name)
         await asyncio.Event().wait()
 
     async def _until_settled(self, work: asyncio.Task[None], is_conclusive: Callable[[], bool]) -> None:

@@ -14,7 +14,7 @@ from agentbook.base.clock import Clock, ServerClock
 from agentbook.base.settings import Settings
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.refusals import Ack, Stored, WrongLastSequence
-from agentbook.jetstream.client.streams import RUNS, Names
+from agentbook.jetstream.client.streams import PAYLOADS, RUNS, Names
 
 FIRST_WRITE = 2**50
 """The sequence of a scratch book's first write, which is above any real one."""
@@ -113,30 +113,20 @@ class ScratchBook:
 
 
 class Overlay(ScratchBook):
-    """A scratch book on top of a live one, from which it only reads. With `only`, it sees just that stream."""
+    """A scratch book that also reads the stored values of a live book, but none of its runs or journals."""
 
-    def __init__(self, live: Connection, only: str | None = None) -> None:
+    def __init__(self, live: Connection) -> None:
         super().__init__(live.settings, live.clock, {})
         self._live = live
-        self._only = only
-        self._branched_at: dict[str, int | None] = {}
 
     async def book_id(self) -> str:
         return await self._live.book_id()
 
-    async def publish(self, subject: str, data: bytes, *, expect: int | None = None, **_: object) -> Ack:
-        ack = await super().publish(subject, data, expect=expect)
-        self._branched_at.setdefault(subject, expect)
-        return ack
-
     async def last(self, stream: str, subject: str, *, rare: bool = False) -> Stored | None:
         written = await super().last(stream, subject)
-        if written is not None or self._only not in (None, stream):
+        if written is not None or stream != PAYLOADS:
             return written
         return await self._live.last(stream, subject, rare=rare)
-
-    async def at(self, stream: str, seq: int) -> Stored | None:
-        return await super().at(stream, seq) or await self._live.at(stream, seq)
 
     async def next(self, stream: str, subject: str, seq: int) -> Stored | None:
         return await self._live.next(stream, subject, seq)
@@ -151,9 +141,8 @@ class Overlay(ScratchBook):
         size: int | None = None,
         **_: object,
     ) -> AsyncIterator[Stored]:
-        last_live = self._branched_at.get(subject, upto)  # a live worker's later records are not part of the copy
-        if self._only in (None, stream) and start < FIRST_WRITE and (last_live is None or last_live >= start):
-            async for stored in self._live.read(stream, subject, start=start, upto=last_live, size=size):
+        if stream == PAYLOADS:
+            async for stored in self._live.read(stream, subject, start=start, upto=upto, size=size):
                 yield stored
         async for stored in super().read(stream, subject, start=start, upto=upto):
             yield stored

@@ -168,7 +168,7 @@ class _Comparison:
         if isinstance(written, Commit):
             return self._changed_commit(turn.fold, turn.commit, written)
         if written is None or dry_run.held:
-            return _between(_NOTHING_MORE, f"the new call {dry_run.held[0].name!r}")
+            return _between(_NOTHING_MORE, f"the new call {dry_run.held[0]!r}")
         return _between(_NOTHING_MORE, _describe(written))
 
     def _changed_commit(self, fold: Fold, recorded: Commit, written: Commit) -> _Drift | None:

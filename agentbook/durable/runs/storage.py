@@ -165,16 +165,14 @@ def unless_unreadable(run: str, found: dict[str, JournalError] | None = None) ->
             found[run] = error
 
 
-async def every(
-    connection: Connection, after: int = 0, unreadable: dict[str, JournalError] | None = None
-) -> AsyncIterator[RunSnapshot]:
+async def every(connection: Connection, after: int = 0) -> AsyncIterator[RunSnapshot]:
     """Yield the latest snapshot of each run or sub-agent saved after sequence `after`.
 
     Unreadable runs are skipped; see `unless_unreadable`.
     """
     for stored in await newest(connection, after):
         run = stored.subject.rpartition(".")[2]
-        with unless_unreadable(run, unreadable):
+        with unless_unreadable(run):
             yield decode_snapshot(stored.data, run)
 
 

@@ -9,9 +9,6 @@ from support.stateful_agents import note, note_taker, recall, stored_bytes
 
 import agentbook
 from agentbook import Agent, ConfigError, RunHalted, ToolCall, ValueNotJournalable, handler, tool
-from agentbook.durable.journal.records import Pause
-from agentbook.reuse.dry_run import DryRun
-from agentbook.reuse.scratch_book import Overlay
 from agentbook.testing import assert_replays
 
 
@@ -98,13 +95,6 @@ def test_a_dry_run_enters_a_sub_agent_and_executes_and_stores_nothing(book, tmp_
     size = stored_bytes(book)
     log.clear()
 
-    async def as_check_deploy(snapshot):
-        dry_run = DryRun(Overlay(book.core.worker.loops.user), book.core.redactor, snapshot, boss)
-        async with dry_run.replayed(lambda: True):
-            return [type(journal.writer.fold.closed_by) for journal in dry_run.journals]
-
-    checking = book.core.user.submit(as_check_deploy(book.core.snapshot_of(run.id)))
-    assert checking.result() == [Pause, Pause]
     assert_replays(run.export(tmp_path / "waiting.jsonl"), boss)
     assert (log, stored_bytes(book)) == ([], size)
 

@@ -442,7 +442,7 @@ def test_version_and_help(cli):
 
 
 @pytest.mark.rule("lazy-commands")
-@pytest.mark.parametrize(("argument", "expected"), [("--help", "check-deploy"), ("resmue", "Did you mean 'resume'")])
+@pytest.mark.parametrize(("argument", "expected"), [("--help", "backup"), ("resmue", "Did you mean 'resume'")])
 def test_the_help_and_a_typo_import_no_command(argument, expected):
     code = "import atexit, sys; atexit.register(lambda: print(*sys.modules)); from agentbook.cli import main; main()"
     done = subprocess.run([sys.executable, "-c", code, argument], capture_output=True, text=True)
@@ -450,9 +450,7 @@ def test_the_help_and_a_typo_import_no_command(argument, expected):
     assert re.findall(r"agentbook\.(?:cli\.\w+|book)", done.stdout) == ["agentbook.cli.app"]
 
 
-@pytest.mark.parametrize(
-    ("typed", "expected"), [("che", "check-deploy"), ("journal ch", "check"), ("runs --j", "--json")]
-)
+@pytest.mark.parametrize(("typed", "expected"), [("resu", "resume"), ("journal ch", "check"), ("runs --j", "--json")])
 def test_the_shell_completes_commands_and_options(typed, expected):
     request = {"COMP_WORDS": f"agentbook {typed}", "COMP_CWORD": str(len(typed.split()))}
     done = CliRunner().invoke(app, env={"_AGENTBOOK_COMPLETE": "complete_bash", **request})

@@ -415,8 +415,6 @@ class TurnJournal:
 
     def release_memory(self) -> None:
         """Drop the state that suspended code does not need: one process may host thousands of runs."""
-        if self.writer.before_call:
-            return  # a dry run has yet to inspect the fold
         self.writer.fold = _EMPTY_FOLD
         self.writer.ended_by = _WAITING
         self.pauses.release_memory(_WAITING)

@@ -1,7 +1,6 @@
-"""Runs that outlive a deploy, and the dry run that predicts their fate (docs/operations/upgrade.md)."""
+"""Runs that outlive a deploy, and the replay that checks new code beforehand (docs/operations/upgrade.md)."""
 
 import contextlib
-import json
 import subprocess
 import sys
 from collections import Counter
@@ -22,13 +21,12 @@ from support.tiers import times
 
 from agentbook import (
     Agent,
+    ConfigError,
     FunctionAgent,
     PydanticAgent,
     RunHalted,
     ScriptedModel,
     ToolCall,
-    current,
-    handler,
     sub_agent,
     tool,
     workflow,
@@ -36,8 +34,7 @@ from agentbook import (
 from agentbook.agents.worker.who_executes_a_run import KnownCode
 from agentbook.book.monitoring.diagnosis import examine_runs
 from agentbook.book.runtime.code_loading import load_source
-from agentbook.jetstream.client.streams import HISTORY, INPUTS, JOURNAL, MEMO, RUNS
-from agentbook.reuse.deploy_check import predict
+from agentbook.testing import assert_replays
 
 effects: list[object] = []
 
@@ -47,21 +44,24 @@ def _no_effects():
     effects.clear()
 
 
-def written(book):
-    streams = HISTORY, INPUTS, JOURNAL, MEMO, RUNS
-    return [book.core.service.call(book.core.connection.info, stream)["state"]["last_seq"] for stream in streams]
+def replays(run, code):
+    """Check new code against a run as the guide advises, and check that this has no effect."""
+    before = list(effects)
+    try:
+        assert_replays(run, code, strict=False)
+    except AssertionError:
+        return False
+    else:
+        return True
+    finally:
+        assert effects == before
 
 
-def outlook(book, code, run="r"):
-    """Predict a run's fate, and check that the prediction has no effect."""
+def may_resume(code, run):
+    """Return True if a worker that serves `code` would take the run."""
     known = KnownCode("")
     known.registered[code.name] = code
-    before = written(book), list(effects)
-    found = book.core.user.call(
-        predict, book.core.worker.loops.user, known, book.core.redactor, snapshot(book.get(run))
-    )
-    assert (written(book), effects) == before
-    return found.outlook
+    return code in (known.successor(snapshot(run)), known.exported_for(snapshot(run)))
 
 
 def waiting(new_book, code, **options):
@@ -115,7 +115,7 @@ def test_a_pinned_run_waits_for_its_version_and_says_so(new_book):
     # A worker with another version leaves the task to the ack wait, which the first worker sets for the queue.
     run = waiting(partial(new_book, ack_wait=1), desk("old", "1"), conversation=True)
     (new := new_book()).register(second := desk("new", "2"))
-    assert outlook(run.book, second) == "pinned"
+    assert not may_resume(second, run)
     run.follow_up("And now?")
     new.start(second, "Refund me.", run_id="r", conversation=True)
     run.resume()
@@ -133,8 +133,8 @@ def test_objects_made_for_a_request_forks_and_rows_stay_bound_to_their_code(new_
         original.fork(run_id="fork").pending(timeout=DEADLINE)
         old.map(exported, [1], name="rows", progress=False)
     book = new_book()
-    found = {info.id: outlook(book, order(after="mail"), info.id) for info in book.runs()}
-    assert (found.pop("r"), list(found.values())) == ("continues", ["halts"] * 3)
+    found = {info.id: may_resume(order(after="mail"), book.get(info.id)) for info in book.runs()}
+    assert (found.pop("r"), list(found.values())) == (True, [False] * 3)
 
 
 def test_a_script_exports_only_what_its_import_defines(new_book, settings, tmp_path, monkeypatch):
@@ -156,22 +156,20 @@ if __name__ == "__main__":
     subprocess.run([sys.executable, path], env=environment(settings), check=True)
     monkeypatch.setattr(sys, "path", list(sys.path))
     book, module = new_book(), load_source(str(path))
-    assert [outlook(book, module["shared"], run) for run in ("shared", "mine")] == ["continues", "halts"]
-    assert outlook(book, module["echo"], "echo") == "continues"  # not exported, but the same code in another module
+    assert [may_resume(module["shared"], book.get(run)) for run in ("shared", "mine")] == [True, False]
+    assert may_resume(module["echo"], book.get("echo"))  # not exported, but the same code in another module
 
 
 def act(name, *values):
     effects.append(name)
 
 
-def order(*, before="pay", price=5, first=None, prompt="Ship it?", after="ship", crash=False, nap=False):
+def order(*, before="pay", price=5, prompt="Ship it?", after="ship", crash=False):
     @workflow("order")
     async def flow(run, _):
-        if first:
-            await run.step(first, act, first, replay="safe")
         if before:
             await run.step(before, act, before, price)
-        await (run.sleep("nap", 3600) if nap else run.ask("ok", prompt, bool))
+        await run.ask("ok", prompt, bool)
         assert not crash
         await run.step(after, act, after)
 
@@ -179,29 +177,35 @@ def order(*, before="pay", price=5, first=None, prompt="Ship it?", after="ship",
 
 
 @pytest.mark.parametrize(
-    ("change", "expected"),
+    ("change", "is_reported", "expected"),
     [
-        ({"after": "mail"}, "continues"),
-        ({"prompt": "Send it?"}, "asks"),
-        ({"first": "look"}, "unchecked"),
-        ({"before": None, "nap": True}, "unchecked"),
-        ({"before": "charge"}, "halts"),
-        ({"price": 6}, "halts"),
-        ({"before": None}, "halts"),  # these two halt only after the answer
-        ({"crash": True}, "halts"),
+        ({"after": "mail"}, False, "continues"),
+        ({"prompt": "Send it?"}, False, "asks"),
+        ({"before": "charge"}, True, "halts"),
+        ({"price": 6}, True, "halts"),
+        ({"before": None}, False, "halts"),  # these two halt only after the answer, which the run has not recorded
+        ({"crash": True}, False, "halts"),
     ],
     ids=str,
 )
-def test_the_prediction_for_a_workflow_is_what_the_deploy_does(new_book, change, expected):
+def test_what_a_replay_reports_and_what_the_deploy_does_with_a_workflow(new_book, change, is_reported, expected):
     run = waiting(new_book, order())
-    assert outlook(run.book, order(**change)) == expected
+    assert replays(run, order(**change)) != is_reported
     new_book().register(order(**change))
     approve(run)
     if expected == "asks":
         wait_until(lambda: [item.prompt for item in run.book.pending()] == ["Send it?"])
-    elif expected != "unchecked":
+    else:
         wait_until(lambda: run.status == {"halts": "halted", "continues": "completed"}[expected])
         assert effects == ["pay", "mail"] if expected == "continues" else effects == ["pay"]
+
+
+def test_a_completed_run_shows_the_changes_that_would_halt_an_open_one_after_its_answer(book):
+    run = book.start(order())
+    run.pending(timeout=DEADLINE)
+    approve(run)
+    run.wait()
+    assert [replays(run, code) for code in (order(), order(before=None), order(crash=True))] == [True, False, False]
 
 
 async def refunds(request):
@@ -224,8 +228,10 @@ def clerk(name="refund", result="old", nested=False, title="clerk"):
 def test_an_approval_never_passes_to_another_tool(new_book, nested):
     run = waiting(new_book, clerk(nested=nested))
     renamed, fixed = clerk("wire", nested=nested), clerk(result="new", nested=nested)
-    assert [outlook(run.book, code) for code in (renamed, fixed)] == ["halts", "continues"]
-    assert not nested or outlook(run.book, clerk(nested=True, title="teller")) == "halts"
+    assert [replays(run, code) for code in (renamed, fixed)] == [False, True]
+    if nested:
+        with pytest.raises(ConfigError, match="it is a run of 'clerk'"):
+            replays(run, clerk(nested=True, title="teller"))
     with new_book() as new:
         new.register(renamed)
         approve(run)
@@ -250,21 +256,8 @@ def test_a_sub_agent_of_a_workflow_is_checked_in_its_current_turn(new_book):
 
         return delegate
 
-    book = waiting(new_book, flow("refund")).book
-    assert [outlook(book, flow(name)) for name in ("refund", "wire")] == ["continues", "halts"]
-
-
-def test_steps_inside_a_changed_tool_are_reported_as_unchecked(new_book):
-    def teller(step):
-        @tool(replay="safe")
-        async def refund(input: str, call: ToolCall) -> bool:  # noqa: A002 - as `refunds` passes it
-            await call.step(step, act, step)
-            return await call.ask("Done?", bool)
-
-        return Agent("teller", model=refunds, tools=[refund])
-
-    book = waiting(new_book, teller("pay")).book
-    assert [outlook(book, teller(step)) for step in ("pay", "charge")] == ["continues", "unchecked"]
+    run = waiting(new_book, flow("refund"))
+    assert [replays(run, flow(name)) for name in ("refund", "wire")] == [True, False]
 
 
 def pydantic_clerk(instructions="Be brief.", factor=1):
@@ -284,9 +277,8 @@ def pydantic_clerk(instructions="Be brief.", factor=1):
 
 def test_an_adapters_approval_never_passes_to_other_arguments(new_book):
     run = waiting(new_book, pydantic_clerk())
-    kind, dear = pydantic_clerk("Be kind."), pydantic_clerk("Be kind.", factor=100)
-    assert [outlook(run.book, code) for code in (kind, dear)] == ["continues", "halts"]
-    new_book().register(dear)
+    assert replays(run, pydantic_clerk("Be kind."))
+    new_book().register(pydantic_clerk("Be kind.", factor=100))
     approve(run)
     with pytest.raises(RunHalted):
         run.wait()
@@ -295,6 +287,7 @@ def test_an_adapters_approval_never_passes_to_other_arguments(new_book):
     assert effects == ["model", "model"]
     approve(run)
     assert (run.wait(), effects[2:]) == ("Done.", [500, "model"])
+    assert not replays(run, pydantic_clerk("Be kind."))
 
 
 @pytest.mark.filterwarnings("ignore:mail.* is not repeated")
@@ -308,7 +301,7 @@ def test_a_function_agent_with_new_instructions_asks_the_model_again_and_keeps_i
         return FunctionAgent(loop)
 
     run = waiting(new_book, support("Be brief."))
-    assert outlook(run.book, support("Be kind.")) == "continues"
+    assert replays(run, support("Be kind."))
     assert (shop.effects, provider.replies()) == (["lookup", "mail"], [0, 1])
     new_book().register(support("Be kind."))
     approve(run)
@@ -319,7 +312,7 @@ def test_a_function_agent_with_new_instructions_asks_the_model_again_and_keeps_i
     )
 
 
-def test_a_dry_run_calls_no_compensation_and_no_handler_between_turns(new_book):
+def test_a_dry_run_calls_no_compensation(book):
     def trip(fails):
         @workflow("order")
         async def flow(run, _):
@@ -330,17 +323,11 @@ def test_a_dry_run_calls_no_compensation_and_no_handler_between_turns(new_book):
 
         return flow
 
-    @handler("poll")
-    async def poll(ctx):
-        await ctx.journal()
-        act("poll")
-        await ctx.continue_(until_input=True)
-
-    book = waiting(new_book, trip(False)).book
-    assert outlook(book, trip(True)) == "halts"
-    run = book.start(poll, run_id="poll")
-    wait_until(lambda: run.status == "waiting")
-    assert (outlook(book, poll, "poll"), effects) == ("continues", ["book", "poll"])
+    run = book.start(trip(False))
+    run.pending(timeout=DEADLINE)
+    approve(run)
+    run.wait()
+    assert (replays(run, trip(True)), effects) == (False, ["book"])
 
 
 SHOP = """
@@ -381,6 +368,17 @@ with agentbook.open() as book:
 """
 
 
+CHECK = """
+import sys, agentbook, shop
+from agentbook.testing import assert_replays
+for run in map(agentbook.load, sys.argv[1:]):
+    try:
+        assert_replays(run, getattr(shop, run.info.type), strict=False)
+    except AssertionError:
+        print(run.id)
+"""
+
+
 @pytest.mark.slow
 def test_two_deploys_with_real_processes(new_book, settings, tmp_path):
     approvals, chats = times(50), times(20)
@@ -388,9 +386,10 @@ def test_two_deploys_with_real_processes(new_book, settings, tmp_path):
     shop, cli = tmp_path / "shop.py", [sys.executable, "-B", "-m", "agentbook"]
 
     def check():
-        done = subprocess.run([*cli, "check-deploy", "shop.py", "--json"], check=False, **options)
-        found = json.loads(done.stdout)
-        return done.returncode, len(found), {each["run"] for each in found if each["outlook"] != "continues"}
+        open_runs = [info.id for info in book.runs(limit=None) if info.status == "waiting"]
+        files = [book.get(run).export(tmp_path / f"{run}.jsonl") for run in open_runs]
+        done = subprocess.run([sys.executable, "-B", "-c", CHECK, *files], check=True, **options)
+        return len(files), set(done.stdout.split())
 
     @contextlib.contextmanager
     def worker():
@@ -409,7 +408,7 @@ def test_two_deploys_with_real_processes(new_book, settings, tmp_path):
     )
     shop.write_text(second := SHOP.replace("Be brief.", "Be kind.").replace("Refunded.", "Refunded in full."))
     before = (tmp_path / "effects").read_text()
-    assert (check(), (tmp_path / "effects").read_text()) == ((0, approvals + 2 * chats, set()), before)
+    assert (check(), (tmp_path / "effects").read_text()) == ((approvals + 2 * chats, set()), before)
     with worker():
         for item in (item for item in book.pending() if item.kind == "approval"):
             book.get(item.run).approve(item.subject)
@@ -418,31 +417,10 @@ def test_two_deploys_with_real_processes(new_book, settings, tmp_path):
     assert {item.run for item in book.pending()} == {run.id for run in checkouts}
 
     shop.write_text(second.replace('step("pay"', 'step("charge"'))
-    assert check() == (1, 2 * chats, {run.id for run in checkouts})
+    assert check() == (2 * chats, {run.id for run in checkouts})
     with worker():
         for run in checkouts:
             run.answer("shipped", True)
         wait_until(lambda: all(run.status == "halted" for run in checkouts))
     paid = Counter(line for line in (tmp_path / "effects").read_text().splitlines() if line != "model")
     assert (len(paid), set(paid.values())) == (approvals + chats, {1})
-
-
-def test_code_that_uses_the_book_is_reported_as_unchecked(new_book, monkeypatch):
-    @workflow("order")
-    async def flow(run, _):
-        current()
-        await run.ask("ok", "Go?", bool)
-
-    book = waiting(new_book, flow).book
-    with monkeypatch.context() as patch:
-        patch.setattr("agentbook.book.book.open_books", [])  # as in the command's process
-        assert outlook(book, flow) == "unchecked"
-
-
-def test_a_dry_run_takes_no_effect_key(new_book):
-    @tool(once="refund:{order}", approve=True)
-    def refund(order: int) -> None:
-        effects.append(order)
-
-    clerk = Agent("clerk", model=ScriptedModel([ToolCall("refund", {"order": 42}), "Done."]), tools=[refund])
-    assert outlook(waiting(new_book, clerk).book, clerk) == "continues"
