@@ -1,4 +1,4 @@
-"""`SessionAgent` and its input: how a book runs another library's agent. Import these names from `base`."""
+"""`SessionAgent` and its input: how a book runs another library's agent. Import these names from `api`."""
 
 from __future__ import annotations
 

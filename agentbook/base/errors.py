@@ -547,7 +547,7 @@ class Failure(AgentbookError):
 
 
 class AnswerStopped(AgentbookError):
-    """The user has stopped the answer, so an adapter's loop may not send another request. See `SessionAgent.answer`."""
+    """The user has stopped the answer, so the loop of another library's agent may not send another request."""
 
     note = "The user stopped this answer. Do not continue it unless the user asks you to."
     """The message that ends the stopped answer in the conversation."""

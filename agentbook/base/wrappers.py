@@ -1,4 +1,4 @@
-"""A registry of wrappers for other libraries' agents, so that the core can run them without importing the libraries."""
+"""Wraps a Pydantic AI agent on demand, so that the core can run it without importing that library or its adapter."""
 
 from __future__ import annotations
 
@@ -6,14 +6,12 @@ from collections.abc import Callable
 from pkgutil import resolve_name
 from typing import Any, Protocol, TypeVar, cast
 
-from agentbook import BUILTIN_WRAPPERS
 from agentbook.base.errors import MissingExtra
 from agentbook.base.optional_libraries import loaded_class
 
 T = TypeVar("T")
 
-_wrappers: dict[str, Callable[[Any], object] | str] = dict(BUILTIN_WRAPPERS)
-
+_WRAPPER = "agentbook.adapters.pydantic_ai.agent:wrapper_of"
 
 reducers: list[Callable[[Any], Any]] = []
 """`pickle.Pickler.reducer_override` hooks, which let `crashlab` send other libraries' agents to a child process."""
@@ -26,23 +24,11 @@ class ForeignAgent(Protocol):
     def run(self) -> Callable[..., object]: ...
 
 
-def register_wrapper(agent_class: str, wrap: Callable[[Any], object] | str) -> None:
-    """Let `Book.start`, workers, `run.agent` and `sub_agent` accept the instances of a class.
-
-    Args:
-        agent_class: the class, as ``module:name``. The registry never imports that module.
-        wrap: returns the `SessionAgent` for an instance. Pass ``module:name`` to have it imported on first use.
-    """
-    _wrappers[agent_class] = wrap
-
-
 def wrap_foreign(value: T | ForeignAgent) -> T:
-    """Wrap `value` if it is another library's agent with a registered wrapper. Otherwise return it unchanged."""
-    for agent_class, wrap in _wrappers.items():
-        module, _, name = agent_class.partition(":")
-        if issubclass(type(value), loaded_class(module, name)):  # `isinstance` would wake lazy proxies
-            wrapper = resolve_name(wrap) if isinstance(wrap, str) else wrap
-            return cast("T", wrapper(value))
+    """Wrap `value` if it is a Pydantic AI agent. Otherwise return it unchanged."""
+    agent_class = loaded_class("pydantic_ai.agent", "AbstractAgent")
+    if issubclass(type(value), agent_class):  # `isinstance` would wake lazy proxies
+        return cast("T", resolve_name(_WRAPPER)(value))
     return cast("T", value)
 
 

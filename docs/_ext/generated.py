@@ -21,7 +21,6 @@ from sphinx.util.docutils import SphinxDirective
 
 import agentbook
 from agentbook import crashlab, gateway, hooks
-from agentbook.adapters import api as adapter_api
 from agentbook.book import Input, LoadedRun, RunInfo, RunResult
 from agentbook.book.cells.run_blocks import CellRun
 from agentbook.book.proofs.verification import Proof
@@ -81,7 +80,7 @@ PUBLIC_MEMBERS = {
 }
 """Classes whose other members are only for the worker. Any class not listed here shows all documented members."""
 
-NOT_CONSTRUCTED = {"AgentSession", "CallerStep", "Book", "Call", "Journal", "Run", "TaskContext", "WorkflowContext"}
+NOT_CONSTRUCTED = {"Book", "Call", "Journal", "Run", "TaskContext", "WorkflowContext"}
 
 
 def heading(title: str, underline: str = "-") -> str:
@@ -150,11 +149,6 @@ def api() -> Iterator[str]:
     for title, entries in sections.items():
         if entries:
             yield from (heading(title), *entries)
-
-
-def adapters() -> Iterator[str]:
-    for name in ("AgentSession", "AdapterCall", "AdapterReply", "AdapterResult", "ToolPolicy", "CallerStep"):
-        yield autodoc(adapter_api.__name__, name, getattr(adapter_api, name))
 
 
 def testing() -> Iterator[str]:
@@ -300,7 +294,7 @@ def http() -> Iterator[str]:
             yield statuses(responses(operation) - common)
 
 
-PAGES = {page.__name__: page for page in (adapters, api, cli, errors, http, magics, records, settings, testing)}
+PAGES = {page.__name__: page for page in (api, cli, errors, http, magics, records, settings, testing)}
 
 
 class Generated(SphinxDirective):

@@ -25,7 +25,6 @@ from agentbook import (
     Agent,
     Durable,
     FunctionAgent,
-    LoopBounds,
     ModelReply,
     PydanticAgent,
     ToolCall,
@@ -33,7 +32,6 @@ from agentbook import (
     journaled_tools,
     tool,
 )
-from agentbook.adapters import api
 from agentbook.adapters.any_library.formats import format_at
 from agentbook.adapters.any_library.wire import WireRequest
 from support.library_loops import LOOPS, Setup
@@ -148,62 +146,6 @@ def _kind_of_error(text):
     return "unknown" if str(text).startswith("Outcome unknown") else "denied" if "denied" in str(text) else "failed"
 
 
-class HandWrittenLoop(api.SessionAgent):
-    """The smallest complete adapter: an agent loop on the public `AgentSession`, with no library."""
-
-    returns, model_name = None, "test"
-
-    def __init__(self, name, model, tools, *, instructions="", max_iterations=50, max_concurrency=None, **options):
-        super().__init__(model, name, LoopBounds(max_iterations=max_iterations), **options)
-        self._tools = {each.name: each for each in tools}
-        self._instructions, self._concurrency = instructions, max_concurrency or 99
-
-    @property
-    def made_of(self):
-        return {"model": self.agent, "instructions": self._instructions, "tools": sorted(self._tools)}
-
-    async def answer(self, turn):
-        entries = [Entry(*each) for each in turn.history or ()]
-        entries += [Entry("user", each) for each in (turn.messages if turn.history else [turn.input])]
-        async with api.AgentSession.open(self.name) as session:
-            await session.begin(str(entries[-1].content))
-            for number in range(1, turn.max_requests + 1):
-                entries += [Entry("user", each) for each in await session.inputs(number, "steer")]
-                reply = await session.model(number, self.model_name, partial(self._request, entries))
-                if not reply.tool_calls:
-                    await session.complete(reply.text)
-                    return reply.text, [*map(list, entries)]
-                slots = asyncio.Semaphore(self._concurrency)
-                entries += await asyncio.gather(
-                    *(self._call(session, slots, number, *each) for each in enumerate(reply.tool_calls, 1))
-                )
-        raise api.RequestLimitReached
-
-    async def _request(self, entries):
-        answer, usage = await self.agent(entries), {"input_tokens": TOKENS}
-        if isinstance(answer, str):
-            return api.AdapterReply(answer, usage=usage)
-        calls = [{"id": f"call-{n}", "name": name, "input": {"given": given}} for n, (name, given) in enumerate(answer)]
-        return api.AdapterReply(tool_calls=calls, usage=usage)
-
-    async def _call(self, session, slots, turn, position, wanted):
-        hosted, given = self._tools[wanted["name"]], wanted["input"]["given"]
-        policy = api.ToolPolicy(**hosted.policy)
-        call = api.AdapterCall(hosted.name, wanted["input"], turn, position, wanted["id"], policy)
-
-        async def work():
-            return api.AdapterResult(await hosted.function(api.RunningCall.innermost().key, given))
-
-        if hosted.approve and (denial := await session.approval(call)) is not None:
-            return Entry("denied", denial, given)
-        async with slots:
-            result = await session.tool(call, work)
-        if result.error is None:
-            return Entry("done", result.output, given)
-        kind = {"Denied": "denied", "OutcomeUnknown": "unknown"}.get(result.error.type, "failed")
-        return Entry(kind, result.error.message, given)
-
-
 _models = {}
 """The models that `_server` serves, by the name that a request gives."""
 
@@ -272,5 +214,5 @@ def over_http(loop, name, model, tools, *, instructions="Be brief.", max_concurr
     return FunctionAgent(async_answer if LOOPS[loop].is_async else answer, name=name, **options)
 
 
-AGENT_HOSTS = {"agentbook": as_agent, "pydantic-ai": with_pydantic_ai, "hand-written": HandWrittenLoop}
+AGENT_HOSTS = {"agentbook": as_agent, "pydantic-ai": with_pydantic_ai}
 AGENT_HOSTS |= {loop: partial(over_http, loop) for loop in LOOPS}

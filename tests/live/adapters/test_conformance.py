@@ -45,9 +45,6 @@ from agentbook.crashlab import fork_server
 from agentbook.history.crash_prediction import predict
 from agentbook.history.run_history import History
 
-HOSTS = [name for name in AGENT_HOSTS if EXHAUSTIVE or name != "hand-written"]
-"""The example adapter runs only in ``make soak NAME=exhaustive``."""
-
 
 def steering(test):
     """Mark a test that a loop cannot pass if only its HTTP requests are visible."""
@@ -60,7 +57,7 @@ def pytest_generate_tests(metafunc):
     if "host" in metafunc.fixturenames:
         resting = [] if EXHAUSTIVE else [("openai", "anthropic")[len(metafunc.function.__name__) % 2]]
         excluded = getattr(metafunc.function, "excluded", resting)
-        metafunc.parametrize("host", [name for name in HOSTS if name not in excluded], indirect=True)
+        metafunc.parametrize("host", [name for name in AGENT_HOSTS if name not in excluded], indirect=True)
 
 
 @pytest.fixture
@@ -179,7 +176,7 @@ def side_by_side(request, agentbook_server, tmp_path_factory):
     ("name", "fault"),
     [
         (name.replace("-", "_"), fault)
-        for name in HOSTS
+        for name in AGENT_HOSTS
         for fault in KILLS
         if EXHAUSTIVE or name != "agentbook" or fault.endswith(":pay")  # tests/crash has the others for `Agent`
         if name not in LOOPS or ("input" not in fault if EXHAUSTIVE else fault == "inside_tool:pay")

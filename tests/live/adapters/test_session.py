@@ -19,21 +19,36 @@ pytestmark = [pytest.mark.anyio]
 PAY = {"id": "a", "name": "pay", "input": {"cents": 5}}
 
 
+def perform(step, work):
+    """Do the work of a `CallerStep` if it is needed, and return the step's result."""
+    error = None
+    while step.advance(error):
+        try:
+            step.result = work(step.call)
+        except OutcomeUnknown as raised:
+            error = raised
+    return step.result
+
+
 def synchronous_loop(done, *, pay=lambda: "paid", crash=False, skip=False, policy=ToolPolicy()):  # noqa: B008
     """Request a reply, make its two calls in a thread pool, and answer with their results."""
+
+    def request(_):
+        done.append("model")
+        return AdapterReply(tool_calls=[PAY, PAY], usage={"input_tokens": 7})
+
+    def payment(running):
+        done.append(running.key.rpartition("@")[2])
+        return AdapterResult(pay())
+
     with AgentSession.open_sync("clerk", "order") as session, ThreadPoolExecutor() as pool:
         session.call(session.begin, "Pay twice.")
-        with session.caller_step(session.model, 1, "test") as request:
-            if request.needed:
-                done.append("model")
-                request.result = AdapterReply(tool_calls=[PAY, PAY], usage={"input_tokens": 7})
+        perform(session.caller_step(session.model, 1, "test"), request)
 
         def call(position):
-            with session.caller_step(session.tool, AdapterCall("pay", PAY["input"], 1, position, "a", policy)) as step:
-                if step.needed:
-                    done.append(step.call.key.rpartition("@")[2])
-                    step.result = AdapterResult(pay())
-            return step.result.output or step.result.error.type
+            step = session.caller_step(session.tool, AdapterCall("pay", PAY["input"], 1, position, "a", policy))
+            result = perform(step, payment)
+            return result.output or result.error.type
 
         results = [] if skip else list(pool.map(call, [1, 2]))
         if not crash:
@@ -86,10 +101,10 @@ async def test_an_async_caller_keeps_its_task_and_cannot_block_the_session(book)
     for _ in range(2):
         async with AgentSession.open("clerk", "order") as session:
             await session.begin("Look.")
-            async with session.caller_step(session.step, "look") as step:
-                if step.needed:
-                    tasks.append(asyncio.current_task())
-                    step.result = {1, 2}
+            step = session.caller_step(session.step, "look")
+            while await step.async_advance():
+                tasks.append(asyncio.current_task())
+                step.result = {1, 2}
             with pytest.raises(UsageError):
                 session.call(session.complete, None)
     assert (step.result, tasks) == ({1, 2}, [asyncio.current_task()])

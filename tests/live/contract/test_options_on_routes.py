@@ -540,7 +540,7 @@ def test_an_explicitly_unsafe_call_of_a_cached_tool_is_not_cached(shop, intercep
 def test_copies_of_a_tool_and_of_a_policy_stay_cached(shop):
     cached = Bank(shop).declared({"read_only": True, "cache": True})
     [remote] = mcp_tools(shop.read_only_mcp_url, cache=["pay"])
-    policy = ToolPolicy("safe", read_only=True, cache=True)
+    policy = ToolPolicy().for_tool("pay", {"agentbook": {"read_only": True, "cache": True}})
     copies = [cached.with_options(timeout=5), remote.with_options(timeout=5), copy.deepcopy(policy)]
     assert [one.cache for one in copies] == [True] * 3
 
@@ -550,7 +550,6 @@ def test_copies_of_a_tool_and_of_a_policy_stay_cached(shop):
     [
         (lambda bank: bank.declared({"replay": "safe", "cache": True}), "only a read can be cached"),
         (lambda bank: bank.declared({"read_only": True, "cache": 60}), "invalid cache=60"),
-        (lambda _: ToolPolicy(cache=True), "only a read can be cached"),
         (lambda _: ToolPolicy().for_tool("pay", {"agentbook": {"cache": True}}), "only a read can be cached"),
         (lambda bank: journaled_tools([bank.pay], cache=["pay"]), "only a read can be cached"),
         (lambda bank: journaled_tools([bank.pay], cache=["buy"]), "Invalid cache="),

@@ -5,7 +5,7 @@ An example may use the names of its module, the public names of agentbook, the f
 - `book`: an open book.
 - `agent`: calls `lookup` and `refund` for order 42. `stricter` refuses the refund.
 - `run`: its completed run, ``order-42``. In `halted_run`, the outcome of the refund is unknown.
-- `run_agent`: another library's agent loop. `session`: an open `AgentSession`.
+- `run_agent`: another library's agent loop.
 
 A function named ``test_…`` is called.
 """
@@ -31,14 +31,13 @@ from support.processes import environment
 
 import agentbook
 from agentbook import crashlab
-from agentbook.adapters.api import AgentSession
 
 ROOT = Path(__file__).parents[3]
 TESTS = ROOT / "tests"
 KILLS_ITS_PROCESS = "agentbook.crashlab.faults:crash"
 # Indented lines do not count, because most are the bodies of functions that the example only defines.
 NEEDS_SETUP = re.compile(
-    r"(?m)^(?! ).*(\b(book|run|session)\.|\b(journaled|Durable|open|app|holder|two_holders)\(|\.(jsonl|py)\b)"
+    r"(?m)^(?! ).*(\b(book|run)\.|\b(journaled|Durable|open|app|holder|two_holders)\(|\.(jsonl|py)\b)"
     r"|^def test_|^try:"
 )
 FLAGS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE | doctest.IGNORE_EXCEPTION_DETAIL
@@ -114,12 +113,6 @@ def halted_run(book, agent):
 
 
 @pytest.fixture
-def session(book):
-    with AgentSession.open_sync("billing", "session", book=book) as session:
-        yield session
-
-
-@pytest.fixture
 def project(settings, provider, tmp_path, monkeypatch):
     """An empty folder, in which `agentbook.open` uses the test's server, and models the local provider."""
     monkeypatch.chdir(tmp_path)
@@ -146,7 +139,7 @@ def test_the_examples_that_need_no_book(agent):
 @pytest.mark.parametrize("example", LIVE, ids=lambda example: example.name)
 def test_an_example_that_uses_a_book_or_files(example, project, book, agent, request):
     source = source_of(example)
-    used = re.findall(r"(?<![\w.])(run|halted_run|session)\.", source)
+    used = re.findall(r"(?<![\w.])(run|halted_run)\.", source)
     fixtures = {name: request.getfixturevalue(name) for name in used}
     write_files(source, request)
     check(example, book=book, agent=agent, stricter=shop.billing("Be brief."), **fixtures)

@@ -28,7 +28,6 @@ from support.processes import environment, naming, wait_until
 
 import agentbook
 from agentbook import crashlab
-from agentbook.adapters import api as adapter_api
 from agentbook.book.cells.run_blocks import CellRun
 from agentbook.cli.app import app as command_line
 from agentbook.jetstream.server import embedded
@@ -295,7 +294,7 @@ def test_every_class_that_a_page_mentions_is_public():
         "AudioUrl",
         "VideoUrl",
     }
-    known = {*dir(agentbook), *adapter_api.__all__, *dir(builtins), *elsewhere}
+    known = {*dir(agentbook), *dir(builtins), *elsewhere}
     assert [(page, name) for page, (name,) in mentions(r"([A-Z][a-z]\w+)(?:[(.]|$)") if name not in known] == []
 
 
