@@ -6,4 +6,5 @@ from agentbook.durable.journal.records import Role
 
 def model_step(function, model):
     """Mark `function`, which returns a dict with ``usage``, as a request to `model`."""
-    return WithRole(function, Role(kind="model", name=model), read=lambda reply: {"usage": reply["usage"]})
+    role = Role(kind="model", name=model)
+    return WithRole(function, role, read=lambda reply: {"usage": reply["usage"]}, sent=lambda *_: "A prompt.")
