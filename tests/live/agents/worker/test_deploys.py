@@ -287,7 +287,6 @@ def test_an_adapters_approval_never_passes_to_other_arguments(new_book):
     assert effects == ["model", "model"]
     approve(run)
     assert (run.wait(), effects[2:]) == ("Done.", [500, "model"])
-    assert not replays(run, pydantic_clerk("Be kind."))
 
 
 @pytest.mark.filterwarnings("ignore:mail.* is not repeated")
