@@ -9,7 +9,7 @@ export function proofForm(run) {
   const calls = make("select", { "aria-label": "call to prove" });
   const form = make("form", {}, calls, make("button", {}, "Download proof"));
   const failure = make("p", { role: "alert" });
-  const command = make("code", {}, "agentbook verify FILE --key KEY");
+  const command = make("code", {}, "agentbook proof verify FILE --key KEY");
   const help = make("p", {}, "A proof shows one call and its outcome, and no other call. Anyone with this server's public key can check it offline: ", command);
   const root = make("details", { class: "page-panel" }, make("summary", {}, "Proofs"), help, form, failure);
   const attempt = (action) => {

@@ -9,9 +9,10 @@ import io
 import re
 import sys
 import warnings
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from difflib import get_close_matches
 from importlib import import_module
-from itertools import chain
 from typing import Any
 
 import typer
@@ -21,45 +22,74 @@ import agentbook
 from agentbook.base import system
 from agentbook.base.notices import AgentbookWarning
 
-_COMMON: dict[str, str] = {
-    "demo.demo": "Crash an agent, and watch it recover.",
-    "server.lab": "Open the tutorial in JupyterLab.",
-    "runs.runs": "List the runs.",
-    "runs.show": "Show a run's timeline.",
-    "runs.pending": "List what waits for you, with the commands that settle it.",
-    "runs.resume": "Resume halted or interrupted runs.",
-    "worker.worker": "Execute the runs of a module or notebook.",
-    "server.doctor": "Check the server, and say why runs are stuck.",
+_COMMANDS: dict[str, tuple[str, str]] = {
+    "demo": ("demo.demo", "Crash an agent, and watch it recover."),
+    "lab": ("server.lab", "Open the tutorial in JupyterLab."),
+    "runs": ("runs.runs", "List the runs."),
+    "show": ("runs.show", "Show a run's timeline."),
+    "pending": ("runs.pending", "List what waits for you, with the commands that settle it."),
+    "approve": ("runs.approve", "Approve a call."),
+    "deny": ("runs.deny", "Deny a call."),
+    "answer": ("runs.answer", "Answer a run's question."),
+    "resolve": ("runs.resolve", "Record the outcome of a call, if it is unknown."),
+    "resume": ("runs.resume", "Resume halted or interrupted runs."),
+    "cancel": ("runs.cancel", "End a run now."),
+    "worker": ("worker.worker", "Execute the runs of a module or notebook."),
+    "serve": ("serve.serve", "Serve the book over HTTP, with a web page and an API."),
+    "token": ("serve.token", "Create, list and revoke the access tokens for HTTP."),
+    "doctor": ("server.doctor", "Check the server, and say why runs are stuck."),
 }
-"""The commands that ``agentbook --help`` describes, each as ``module.attribute`` in this package."""
+"""The top-level commands. Each has its function, as ``module.attribute`` in this package, and its summary."""
 
-_BY_TOPIC: dict[str, list[str]] = {
-    "Inspect": ["calls.calls", "runs.graph", "runs.inputs", "runs.attach", "runs.compare", "runs.export"],
-    "Respond": [
-        "runs.answer",
-        "runs.approve",
-        "runs.deny",
-        "runs.resolve",
-        "runs.steer",
-        "runs.followup",
-        "runs.withdraw",
-    ],
-    "Control": [
-        "runs.retry",
-        "runs.override",
-        "runs.stop",
-        "runs.fail",
-        "runs.cancel",
-        "runs.purge",
-        "runs.prune",
-        "runs.fork",
-    ],
-    "Effects": ["runs.effects", "runs.resolve_key", "runs.release"],
-    "Audit": ["runs.journal", "proofs.prove", "proofs.verify", "proofs.key"],
-    "Deploy": ["serve.serve", "serve.token"],
-    "Server": ["server.up", "server.down", "server.status", "backups.backup", "backups.restore", "runs.dead"],
+_GROUPS: dict[str, tuple[dict[str, str], str]] = {
+    "control": (
+        {
+            "attach": "runs.attach",
+            "steer": "runs.steer",
+            "inputs": "runs.inputs",
+            "withdraw": "runs.withdraw",
+            "stop": "runs.stop",
+            "retry": "runs.retry",
+            "override": "runs.override",
+            "fail": "runs.fail",
+            "fork": "runs.fork",
+            "purge": "runs.purge",
+        },
+        "Watch, steer, stop, retry, fork or delete a run.",
+    ),
+    "journal": (
+        {
+            "show": "runs.show_journal",
+            "calls": "calls.calls",
+            "graph": "runs.graph",
+            "compare": "runs.compare",
+            "export": "runs.export",
+            "check": "runs.check",
+        },
+        "Read, compare, export and audit what runs have recorded.",
+    ),
+    "effects": (
+        {"list": "runs.effects", "resolve": "runs.resolve_key", "release": "runs.release"},
+        "List, resolve and release effect keys (once=).",
+    ),
+    "proof": (
+        {"create": "proofs.prove", "verify": "proofs.verify", "key": "proofs.key"},
+        "Create and verify proofs that a call was part of a run.",
+    ),
+    "server": (
+        {
+            "up": "server.up",
+            "down": "server.down",
+            "status": "server.status",
+            "backup": "backups.backup",
+            "restore": "backups.restore",
+            "dead-letters": "runs.dead_letters",
+            "requeue": "runs.requeue",
+        },
+        "Start, stop, monitor and back up the book's NATS server.",
+    ),
 }
-"""The other commands, which ``agentbook --help`` only names."""
+"""The groups of rarer commands. Each has the functions of its commands, and its summary."""
 
 _OPTION = re.compile(r"--?[A-Za-z][\w-]*(?==|$)")
 _with_place = warnings.formatwarning
@@ -76,7 +106,7 @@ class _TakesValues(TyperCommand):
         return super().parse_args(ctx, args)
 
 
-_TAKE_VALUES = ("fork", "steer", "followup", "withdraw", "answer", "approve", "deny")
+_TAKE_VALUES = ("fork", "steer", "withdraw", "answer", "approve", "deny")
 _OPTIONS: dict[str, dict[str, Any]] = {
     **{name: {"cls": _TakesValues} for name in _TAKE_VALUES},
     # Arguments after ``--`` are passed to JupyterLab.
@@ -84,58 +114,85 @@ _OPTIONS: dict[str, dict[str, Any]] = {
 }
 
 
-def _name_of(path: str) -> str:
-    return path.partition(".")[2].replace("_", "-")
+class _Commands(Mapping[str, Any]):
+    """Commands and groups by name. Looking up a command imports its module."""
 
-
-class _Commands(Mapping[str, object]):
-    """The commands by name. Looking one up imports its module."""
-
-    def __init__(self) -> None:
-        self._paths = {_name_of(path): path for path in chain(_COMMON, *_BY_TOPIC.values())}
+    def __init__(self, members: Mapping[str, str | TyperGroup]) -> None:
+        self._members = members
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._paths)
+        return iter(self._members)
 
     def __len__(self) -> int:
-        return len(self._paths)
+        return len(self._members)
 
-    def __getitem__(self, name: str) -> object:
-        module, _, attribute = self._paths[name].partition(".")
-        command = getattr(import_module(f"agentbook.cli.{module}"), attribute)
-        if isinstance(command, typer.Typer):
-            return typer.main.get_group(command)
+    def __getitem__(self, name: str) -> Any:
+        member = self._members[name]
+        if isinstance(member, TyperGroup):
+            return member
 
         from agentbook.cli.output import with_book
 
+        module, _, attribute = member.partition(".")
+        command = getattr(import_module(f"agentbook.cli.{module}"), attribute)
         single = typer.Typer(add_completion=False)
         single.command(name, **_OPTIONS.get(name, {}))(with_book(command))
         return typer.main.get_command(single)
 
 
-class _Overview(TyperGroup):
-    """The root command, whose help fits on one screen."""
+class _Group(TyperGroup):
+    """A group that answers an unknown name with the similar commands of all groups."""
+
+    def __init__(self, members: Mapping[str, str | TyperGroup], **options: Any) -> None:
+        options["commands"] = _Commands(members)
+        super().__init__(**options)
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        name = args[0]
+        if name in list(self.commands) or ctx.resilient_parsing:
+            return super().resolve_command(ctx, args)
+        similar = " or ".join(f"`agentbook {command}`" for command in _similar_commands(name))
+        advice = f" Did you mean {similar}?" if similar else ""
+        return ctx.fail(f"No such command {name!r}.{advice}")
+
+
+def _similar_commands(typed: str) -> list[str]:
+    """Return the commands whose name, or whose function's name, is closest to `typed`."""
+    by_name = defaultdict[str, list[str]](list)
+    for name in (*_COMMANDS, *_GROUPS):
+        by_name[name].append(name)
+    for group, (functions, _) in _GROUPS.items():
+        for name, function in functions.items():
+            for word in {name, *name.split("-"), function.partition(".")[2]}:
+                by_name[word].append(f"{group} {name}")
+    closest = get_close_matches(typed, by_name, n=1, cutoff=0.7)
+    return by_name[closest[0]] if closest else []
+
+
+class _Root(_Group):
+    """The root command. Typer's own help would import every command, and would not fit on one screen."""
 
     def __init__(self, **options: Any) -> None:
-        options["commands"] = _Commands()
-        super().__init__(**options)
+        members: dict[str, str | TyperGroup] = {name: function for name, (function, _) in _COMMANDS.items()}
+        for name, (functions, summary) in _GROUPS.items():
+            members[name] = _Group(functions, name=name, help=summary, no_args_is_help=True)
+        super().__init__(members, **options)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         del ctx, formatter  # Typer expects the help to be printed here
-        typer.secho("Usage: agentbook COMMAND [ARGS]...", bold=True)
-        typer.echo(f"{self.help}\n")
-        for path, summary in _COMMON.items():
-            typer.echo(f"  {_name_of(path):<12}{summary}")
-        typer.secho("\nMore commands (see `agentbook COMMAND --help`):", bold=True)
-        for topic, paths in _BY_TOPIC.items():
-            typer.echo(f"  {topic + ':':<12}{', '.join(map(_name_of, paths))}")
-        options = [option.opts[0] for option in self.params]
-        typer.echo(f"\nOptions: {', '.join(options)}\n{self.epilog}")
+        options = " ".join(f"[{option.opts[0]}]" for option in self.params)
+        typer.secho(f"Usage: agentbook {options} COMMAND", bold=True)
+        typer.echo(self.help)
+        for name, (_, summary) in _COMMANDS.items():
+            typer.echo(f"  {name:<13}{summary}")
+        for name, (_, summary) in _GROUPS.items():
+            typer.echo(f"  {name + ' ...':<13}{summary}")
+        typer.echo(self.epilog)
 
 
 app = typer.Typer(
     name="agentbook",
-    cls=_Overview,
+    cls=_Root,
     help="Durable agents on NATS JetStream: inspect, resume and audit their runs.",
     epilog="Exit codes: 0 success, 1 a problem was found, 2 the command could not run.",
     no_args_is_help=True,

@@ -1,4 +1,4 @@
-"""The ``backup`` and ``restore`` commands. They do not open a book, whose engine would advance runs."""
+"""The ``server backup`` and ``server restore`` commands. They do not open a book, whose engine would advance runs."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def backup(file: File, folder: Folder = None, url: Url = None) -> None:
 
     contents = asyncio.run(work())
     say(f"{plural(len(contents.trees), 'run')} of {contents.place} in {file} ({file.stat().st_size / 1e3:,.0f} kB)")
-    say(f"To restore them: agentbook restore {shlex.quote(str(file))}", "dim")
+    say(f"To restore them: agentbook server restore {shlex.quote(str(file))}", "dim")
 
 
 def restore(

@@ -1,4 +1,4 @@
-"""``agentbook calls``: list the calls of one run, or export those of all runs."""
+"""``agentbook journal calls``: list the calls of one run, or export those of all runs."""
 
 from __future__ import annotations
 

@@ -202,5 +202,5 @@ def refuse_no_book(settings: Settings) -> None:
     example = f" (such as {nearby[0].parent})" if nearby else ""
     raise UsageError(
         f"No book found in {folder}. Change to the folder of your notebook or script{example}, or pass "
-        "--dir. A book is created by the first run, or by `agentbook up`."
+        "--dir. A book is created by the first run, or by `agentbook server up`."
     )

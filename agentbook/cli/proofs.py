@@ -1,4 +1,4 @@
-"""The CLI commands for proofs: ``prove``, ``verify`` and ``key``. Only ``prove`` needs a server."""
+"""The ``proof`` commands. Only ``proof create`` needs a server."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ from agentbook.base.errors import (
 from agentbook.base.notices import one_message, printable
 from agentbook.base.times import parse_duration
 from agentbook.base.value_lines import lines_of
-from agentbook.book import Book, Input, Run, RunInfo
+from agentbook.book import Book, Run, RunInfo
 from agentbook.book.commands import operations
 from agentbook.book.commands.effects import unsettled_keys
 from agentbook.book.commands.options import ResumeFilters, TypedApproval, TypedFork, TypedOutcome
@@ -50,7 +50,6 @@ from agentbook.cli.output import (
     say,
     say_lines,
     short_duration,
-    with_book,
 )
 from agentbook.cli.worker import one_definition
 from agentbook.durable.journal.records import Commit, Pause, Record
@@ -62,16 +61,12 @@ from agentbook.views.untrusted_text import prose, visible, whole
 from agentbook.views.words import FOR_CALLER, LEFT_TO_CALLER, plural, still_waits
 
 Force = Annotated[bool, typer.Option("--force", help="Take the run over from a live holder, and fence it.")]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 _MIN_CAUSE_WIDTH = 24
 """The minimum width of the cause column. With less room, the cause gets its own line."""
 
 
 SealKey = Annotated[list[str] | None, typer.Option("--key", help="Require a seal that is signed by this public key.")]
-Text = Annotated[str, typer.Argument(metavar="TEXT", help="The message.", show_default=False)]
 Id = Annotated[str | None, typer.Option("--id", help="An idempotency key: repeating it returns the original input.")]
-Wait = Annotated[float | None, typer.Option("--wait", help="Seconds to wait until the run has handled the message.")]
-By = Annotated[str | None, typer.Option("--by", help="The sender, if that is not you.")]
 
 _ENVELOPE = {"v", "kind", "run", "step", "n", "at", "seq", "claim", "iteration", "attempt"}
 
@@ -79,11 +74,6 @@ Call = Annotated[str, typer.Argument(metavar="CALL", help="The call's key, as sh
 Decider = Annotated[str | None, typer.Option("--by", help="Who decided, if that is not you.")]
 Why = Annotated[str | None, typer.Option(help="A reason to store with the run.")]
 Reason = Annotated[str | None, typer.Option("--reason", help="A reason, which the model receives.")]
-
-journal = typer.Typer(name="journal", help="Read and audit the journal of a run.", no_args_is_help=True)
-dead = typer.Typer(
-    name="dead", help="List and requeue dead letters: messages that no engine could process.", no_args_is_help=True
-)
 
 
 def runs(
@@ -264,10 +254,37 @@ def cancel(run: Run, reason: Why = None) -> None:
         say(line)
 
 
-def purge(book: Book, run: RunId, yes: Yes = False) -> None:
-    """Delete an ended run permanently, with its records, values and events."""
-    if yes or typer.confirm(f"Delete all data of run {run}?", abort=True):
+def purge(
+    book: Book,
+    run: Annotated[str | None, typer.Argument(metavar="RUN", help="The run's id.", show_default=False)] = None,
+    older_than: Annotated[str | None, typer.Option(help="All runs that ended longer ago than this: 30d, 12h.")] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="With --older-than, only list the runs.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+) -> None:
+    """Delete ended runs permanently, with their records, values and events."""
+    if run is None and older_than is not None:
+        _purge_old(book, older_than, dry_run=dry_run, yes=yes)
+    elif run is None or older_than is not None or dry_run:
+        raise UsageError("Specify either RUN or --older-than, such as --older-than 30d. --dry-run needs --older-than.")
+    elif yes or typer.confirm(f"Delete all data of run {run}?", abort=True):
         say(book.core.service.call(operations.purge, book.core, run).text)
+
+
+def _purge_old(book: Book, older_than: str, *, dry_run: bool, yes: bool) -> None:
+    old = book.prune(parse_duration(older_than), dry_run=True)
+    if not old:
+        say(f"no run ended more than {older_than} ago")
+    elif dry_run:
+        say_lines("\n".join(old))
+        say(f"{plural(len(old), 'run')} would be removed", "dim")
+    elif yes or typer.confirm(f"Remove {plural(len(old), 'run')} permanently?", abort=True):
+        left: dict[str, JournalError] = {}
+        for run in track(old, "removing", console=console):
+            with storage.unless_unreadable(run, left):
+                book.purge(run)
+        say(f"{plural(len(old) - len(left), 'run')} removed")
+        if left:
+            raise bad_news("\n".join(f"run {run} is not removed: {error}" for run, error in left.items()))
 
 
 def resolve(run: Run, call: Call, *, options: TypedOutcome) -> None:
@@ -359,14 +376,19 @@ def _truncate(text: str, width: int) -> str:
     return set_cell_size(text, max(width - 1, 1)).rstrip() + "…"
 
 
-def steer(run: Run, text: Text, id: Id = None, wait: Wait = None, by: By = None) -> None:  # noqa: A002
+def steer(
+    run: Run,
+    text: Annotated[str, typer.Argument(metavar="TEXT", help="The message.", show_default=False)],
+    follow_up: Annotated[bool, typer.Option("--follow-up", help="Deliver it after the next final answer.")] = False,
+    id: Id = None,  # noqa: A002 - the option's name
+    wait: Annotated[float | None, typer.Option(help="Seconds to wait until the run has handled the message.")] = None,
+    by: Annotated[str | None, typer.Option(help="The sender, if that is not you.")] = None,
+) -> None:
     """Send a message that a running agent reads after its current tool calls."""
-    _print_state(run.steer(text, request_id=id, by=by), wait)
-
-
-def followup(run: Run, text: Text, id: Id = None, wait: Wait = None, by: By = None) -> None:  # noqa: A002
-    """Send a message that an agent reads after its next final answer."""
-    _print_state(run.follow_up(text, request_id=id, by=by), wait)
+    send = run.follow_up if follow_up else run.steer
+    sent = send(text, request_id=id, by=by)
+    latest = sent if wait is None else sent.wait(wait)
+    say(f"{sent.request_id}: {latest.status_text}")
 
 
 def inputs(run: Run, json: AsJson = False) -> None:
@@ -377,7 +399,7 @@ def inputs(run: Run, json: AsJson = False) -> None:
         as_json([{name: getattr(item, name) for name in names} for item in found])
         return
     if not found:
-        say(f"Run {run.id} has no inputs. Send one with `agentbook steer {run.id} TEXT`.")
+        say(f"Run {run.id} has no inputs. Send one with `agentbook control steer {run.id} TEXT`.")
     for item in found:
         if item.state == "closed":  # a question that timed out has no content
             say(f"{item.request_id}  {item.status_text}")
@@ -400,13 +422,6 @@ def withdraw(
     say(result.text)
 
 
-def _print_state(sent: Input, wait: float | None) -> None:
-    latest = sent if wait is None else sent.wait(wait)
-    say(f"{sent.request_id}: {latest.status_text}")
-
-
-@journal.command("show")
-@with_book
 def show_journal(
     run: Run,
     start: Annotated[int, typer.Option("--from", help="The first sequence to print.")] = 1,
@@ -422,8 +437,6 @@ def show_journal(
         say(f"{record.seq:>6}  turn {where:<5} claim {record.claim[:6]}  {record.kind:<13} {_record_fields(record)}")
 
 
-@journal.command()
-@with_book
 def check(book: Book, run: RunId, key: SealKey = None, json: AsJson = False) -> None:
     """Audit a run's journal against the invariants of a correct history, and its seal. Exit 1 if it is damaged."""
     try:
@@ -479,7 +492,7 @@ def pending(book: Book, json: AsJson = False) -> None:
         say(f"    {item.command}", "dim")
         if item.mismatch:
             for change, steps in item.mismatch.rulings.items():
-                command = shlex.join(["agentbook", "override", item.run, change, *steps])
+                command = shlex.join(["agentbook", "control", "override", item.run, change, *steps])
                 say(f"    {command}", "dim")
 
 
@@ -498,7 +511,7 @@ def effects(
         say_lines(found)
 
 
-_EffectKey = Annotated[str, typer.Argument(metavar="KEY", help="As shown by `effects`.")]
+_EffectKey = Annotated[str, typer.Argument(metavar="KEY", help="As shown by `effects list`.")]
 
 
 def resolve_key(book: Book, key: _EffectKey, *, options: TypedOutcome) -> None:
@@ -540,12 +553,10 @@ def _answered(run: Run, text: str) -> None:
         say(line)
 
 
-@dead.command("list")
-@with_book
-def list_(
+def dead_letters(
     book: Book, run: Annotated[str | None, typer.Option(help="Only letters of this run.")] = None, json: AsJson = False
 ) -> None:
-    """List the dead letters, oldest first."""
+    """List the messages that no engine could process, oldest first."""
     found = [letter for letter in book.dead_letters() if run in (None, letter.run)]
     if json:
         as_json(found)
@@ -557,39 +568,14 @@ def list_(
         say(f"    {letter.error}", "dim")
 
 
-@dead.command()
-@with_book
-def replay(
+def requeue(
     book: Book,
     seq: Annotated[int | None, typer.Argument(metavar="SEQ", help="The letter's number.", show_default=False)] = None,
-    everything: Annotated[bool, typer.Option("--all", help="Replay every dead letter.")] = False,
+    everything: Annotated[bool, typer.Option("--all", help="Requeue every dead letter.")] = False,
 ) -> None:
     """Requeue a dead letter, for example after an upgrade."""
     if (seq is None) != everything:
-        raise UsageError("Specify the letters: `agentbook dead replay SEQ`, or `agentbook dead replay --all`.")
+        raise UsageError("Specify the letters: `agentbook server requeue SEQ`, or `agentbook server requeue --all`.")
     numbers = [seq] if seq is not None else [letter.seq for letter in book.dead_letters()]
     for number in numbers:
         say(f"{number}: requeued for run {book.replay_dead_letter(number)}")
-
-
-def prune(
-    book: Book,
-    older_than: Annotated[str, typer.Option(help="A duration such as 30d, 12h, 90m or 45s.", show_default=False)],
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only list the runs.")] = False,
-    yes: Yes = False,
-) -> None:
-    """Permanently delete every run that ended more than a given time ago."""
-    old = book.prune(parse_duration(older_than), dry_run=True)
-    if not old:
-        say(f"no run ended more than {older_than} ago")
-    elif dry_run:
-        say_lines("\n".join(old))
-        say(f"{plural(len(old), 'run')} would be removed", "dim")
-    elif yes or typer.confirm(f"Remove {plural(len(old), 'run')} permanently?", abort=True):
-        left: dict[str, JournalError] = {}
-        for run in track(old, "removing", console=console):
-            with storage.unless_unreadable(run, left):
-                book.purge(run)
-        say(f"{plural(len(old) - len(left), 'run')} removed")
-        if left:
-            raise bad_news("\n".join(f"run {run} is not removed: {error}" for run, error in left.items()))

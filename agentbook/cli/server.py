@@ -1,4 +1,4 @@
-"""The ``up``, ``down``, ``status``, ``doctor`` and ``lab`` commands."""
+"""The ``server up``, ``server down``, ``server status``, ``doctor`` and ``lab`` commands."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def down(
     if url_for(folder, None) is not None:
         raise UsageError(
             "AGENTBOOK_URL names an external server, which agentbook does not stop. To stop an embedded server, "
-            f"specify its folder: agentbook down --dir {settings.dir}"
+            f"specify its folder: agentbook server down --dir {settings.dir}"
         )
     if embedded.down(settings, force=force):
         say("down")
@@ -90,7 +90,7 @@ def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None
     elif "supervisor" not in failed:
         facts, lines = _embedded_status(settings)
     if not lines and not failed:
-        lines = [f"no server runs in {settings.dir}; `agentbook up` starts it, and so does opening a book"]
+        lines = [f"no server runs in {settings.dir}; `agentbook server up` starts it, and so does opening a book"]
         counts = _count_offline(settings)
     if counts:
         facts["runs"] = counts

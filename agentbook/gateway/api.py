@@ -356,7 +356,7 @@ async def prove_call(
         str | None, Query(description="The call's position, key or name. Omit it for the run's end.")
     ] = None,
 ) -> Response:
-    """Download the proof of one call, for `agentbook verify`. The run is sealed first, unless it already is."""
+    """Download the proof of one call, for `agentbook proof verify`. The run is sealed first, unless it already is."""
     selector = None if call is None else TypedText(call)
     result = await execute(book, run, operations.prove, selector, remote=True)
     proof = result.value
@@ -413,5 +413,7 @@ async def get_metrics(
 async def get_health(book: TheBook) -> bodies.Health:
     """Report whether the gateway can reach its book. A cluster's election is not a failure. No token is required."""
     if not book.core.connection.healthy:
-        raise Refused(503, "unavailable", "The book's server is unavailable.", "See `agentbook status` for the cause.")
+        raise Refused(
+            503, "unavailable", "The book's server is unavailable.", "See `agentbook server status` for the cause."
+        )
     return bodies.Health(ok=True)

@@ -136,7 +136,7 @@ class Guard:
                 grant = await self.book.core.service.acall(tokens.verify(connection, token))
         except (TimeoutError, AgentbookError) as error:
             # The error's text names folders and servers, and the caller is not authenticated yet.
-            hint = "Try again shortly. The book's owner can see the cause with `agentbook status`."
+            hint = "Try again shortly. The book's owner can see the cause with `agentbook server status`."
             raise Refused(503, "unavailable", "The book is not responding.", hint) from error
         if grant is None:
             raise _invalid_token()

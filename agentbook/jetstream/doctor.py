@@ -143,7 +143,7 @@ def _disk(settings: Settings) -> Check:
 async def _embedded(settings: Settings, more: Examine | None) -> list[Check]:
     running = embedded.examine(settings)
     if running is None:
-        advice = "start your script, notebook or worker, or run `agentbook up` to check the runs as well"
+        advice = "start your script, notebook or worker, or run `agentbook server up` to check the runs as well"
         return [Check("supervisor", "warn", "not running, so no run was checked", advice)]
     status, target = running
     used = len(status.leases)
@@ -268,7 +268,7 @@ async def _write(connection: Connection) -> list[Check]:
     except PermissionDenied:
         return []  # reported by `_permissions`
     except StreamFull as error:
-        advice = "run `agentbook prune`, or raise the storage limit of the stream, account or server"
+        advice = "run `agentbook control purge --older-than AGE`, or raise the limit of the stream, account or server"
         return [Check("writing", "fail", f"storage is full ({error})", advice)]
     except PublishError:
         return [Check("writing", "fail", "the server responds, but cannot store messages", SERVER_ADVICE)]

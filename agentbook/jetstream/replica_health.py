@@ -1,4 +1,4 @@
-"""The health of a book's replicas, for `agentbook doctor`, `agentbook status`, `Book.status` and the metrics.
+"""The health of a book's replicas, for `agentbook doctor`, `agentbook server status`, `Book.status` and the metrics.
 
 The server's own flags do not suffice. It marks a dead peer as ``offline`` only after minutes, and on a busy cluster a
 healthy peer is often not ``current``. So a fault counts only if two readings show it.

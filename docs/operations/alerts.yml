@@ -8,7 +8,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: No gateway can read the book, so the other alerts cannot fire. Run `agentbook status`.
+          summary: No gateway can read the book, so the other alerts cannot fire. Run `agentbook server status`.
 
       - alert: AgentbookReplicaDown
         expr: max by (job, server) (agentbook_degraded_streams{reason=~"offline|lagging"}) > 0
@@ -42,7 +42,7 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: Workers are missing or overloaded. Run `agentbook status`.
+          summary: Workers are missing or overloaded. Run `agentbook server status`.
 
       - alert: AgentbookWorkersCrashing
         expr: max by (job) (increase(agentbook_takeovers_total[15m])) > 100
@@ -54,7 +54,7 @@ groups:
         expr: max by (job) (agentbook_dead_letters) > 0
         labels: {severity: warning}
         annotations:
-          summary: Some messages could not be processed. Run `agentbook dead list`.
+          summary: Some messages could not be processed. Run `agentbook server dead-letters`.
 
       - alert: AgentbookCostHigh
         expr: sum by (job) (max by (job, model) (increase(agentbook_cost_total[1h]))) > 20

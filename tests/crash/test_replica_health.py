@@ -74,7 +74,7 @@ def test_every_report_names_a_lost_server_until_it_is_back(cluster, book, failur
     doctor = command(cluster, "doctor")
     assert doctor.returncode == 1
     assert "server n2 is offline" in doctor.stdout
-    status = command(cluster, "status", "--json")
+    status = command(cluster, "server", "status", "--json")
     assert status.returncode == 1
     assert "server n2 is offline" in json.loads(status.stdout)["trouble"]
 
@@ -83,7 +83,7 @@ def test_every_report_names_a_lost_server_until_it_is_back(cluster, book, failur
         lost.start()
     else:
         os.kill(lost.pid, signal.SIGCONT)
-    wait_until(lambda: command(cluster, "status").returncode == 0)
+    wait_until(lambda: command(cluster, "server", "status").returncode == 0)
     assert degraded(book) == {}
 
 

@@ -305,7 +305,7 @@ def test_the_command_writes_a_file_without_secrets(book, tmp_path):
     model = ScriptedModel([ToolCall("log_in", {"token": "s3cr3t-t0ken"}), "s3cr3t-t0ken"])
     run = book.start(Agent("a", model=model, tools=[log_in], instructions="s3cr3t-t0ken"), "s3cr3t-t0ken")
     run.wait()
-    run_agentbook("export", run.id, tmp_path / "r.html", env=environment(book.settings)).check_returncode()
+    run_agentbook("journal", "export", run.id, tmp_path / "r.html", env=environment(book.settings)).check_returncode()
     assert "redacted: TOKEN" in embedded_in(tmp_path / "r.html")
     assert "s3cr3t" not in embedded_in(tmp_path / "r.html")
     with pytest.raises(agentbook.JournalError, match=r"Export the run as r\.jsonl"):
@@ -330,7 +330,7 @@ def test_the_command_names_a_newer_try_and_a_book_in_a_subfolder(book, tmp_path)
     first.wait()
     second = book.start(agent, "Good morning.", cell="greeting")
     second.wait()
-    command = ["export", first.id, tmp_path / "r.html"]
+    command = ["journal", "export", first.id, tmp_path / "r.html"]
     assert second.id in run_agentbook(*command, env=environment(book.settings)).stdout
 
     (tmp_path / "lessons").mkdir()

@@ -350,7 +350,7 @@ def test_a_proof_is_downloaded_once_the_server_has_a_key(served, visit, shoot, t
     page.get_by_text("Proofs", exact=True).click()
     expect(page.get_by_label("call to prove").locator("option")).to_have_count(2)
     button(page, "Download proof").click()
-    shows(page, "agentbook key", "details [role=alert]")  # a request over HTTP creates no key
+    shows(page, "agentbook proof key", "details [role=alert]")  # a request over HTTP creates no key
     key = served.book.key()
     for option, kind in (("which", "question"), ("", "end")):
         page.get_by_label("call to prove").select_option(option)

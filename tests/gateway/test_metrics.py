@@ -65,7 +65,7 @@ def assert_reaches(gateway, expected):
 
 
 def status(book):
-    done = CliRunner().invoke(app, ["status", "--json"], env=environment_of(book))
+    done = CliRunner().invoke(app, ["server", "status", "--json"], env=environment_of(book))
     return done.exit_code, {name: count for name, count in json.loads(done.stdout)["runs"].items() if count}
 
 

@@ -191,7 +191,8 @@ VIEWS = [
     ("Comparison", "display(agentbook.compare(done, greeted), agentbook.compare(done, greeted, halted))", []),
     ("Exploration", "Exploration('fails', [trial])", []),
     ("Grade", "grade = fence.check(1, student)\ndisplay(grade, SVG(grade.svg()))", []),
-    ("", "print(command('pending'), command('show', done.id), command('runs'), command('calls', kept.id, '1.1'))", []),
+    ("", "print(command('pending'), command('show', done.id), command('runs'))", []),
+    ("", "print(command('journal', 'calls', kept.id, '1.1'))", []),
 ]
 
 # These show no untrusted text, or only pass on a view of the table.

@@ -167,7 +167,9 @@ async def _read_for_user(connection: Connection, token: str) -> KeyState | None:
 async def _read_used(connection: Connection, key: str, verb: str) -> KeyState:
     state = await _read_for_user(connection, await _token_of(connection, key))
     if state is None:
-        raise UsageError(f"Cannot {verb} {key!r}: no call has used this key. List the keys with `agentbook effects`.")
+        raise UsageError(
+            f"Cannot {verb} {key!r}: no call has used this key. List the keys with `agentbook effects list`."
+        )
     return state
 
 
@@ -188,11 +190,11 @@ async def _way_out(connection: Connection, state: KeyState, key: str | None) -> 
     """Return the command that settles a key which blocks other calls, and which no live call will settle."""
     word = await _word_for(connection, state, key)
     if state.status == "unknown":
-        return f"agentbook resolve-key {word} --value VALUE (or --error TEXT, or --did-not-happen)"
+        return f"agentbook effects resolve {word} --value VALUE (or --error TEXT, or --did-not-happen)"
     if state.status != "provisional":
         return None
     if await _is_rolling_back(connection, state):
-        return f"agentbook release {word} (or let run {state.root} finish its rollback)"
+        return f"agentbook effects release {word} (or let run {state.root} finish its rollback)"
     return f"agentbook cancel {state.root} (or let that run finish)"
 
 
@@ -229,7 +231,7 @@ async def release_key(connection: Connection, key: str) -> None:
         advice = "Let its call finish first." if command is None else f"Settle it first: {command}"
         raise UsageError(f"Cannot release {key!r}: it is {_STATES[state.status]} in run {state.root}. {advice}")
     if not await effect_ledger.release(connection, state):
-        raise UsageError(f"Cannot release {key!r}: it has just changed. Check it with `agentbook effects`.")
+        raise UsageError(f"Cannot release {key!r}: it has just changed. Check it with `agentbook effects list`.")
     await resume_duplicates_of(connection, state.root)
 
 

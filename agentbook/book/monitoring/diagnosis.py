@@ -1,4 +1,4 @@
-"""Diagnose runs that are stuck although the server is healthy, for `agentbook doctor` and `agentbook status`."""
+"""Diagnose runs that are stuck although the server is healthy, for `agentbook doctor` and `agentbook server status`."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ async def examine_runs(connection: Connection, seconds: float = 4.0) -> list[Che
         checks.append(Check("runs", verdict, f"{len(runs):,} {problem} ({named})", advice))
     dead = await connection.count(DEAD, connection.names.dead("*"))
     if dead:
-        advice = "see `agentbook dead list`; after an upgrade, `agentbook dead replay --all`"
+        advice = "see `agentbook server dead-letters`; after an upgrade, `agentbook server requeue --all`"
         checks.append(Check("runs", "warn", f"{plural(dead, 'message')} could not be processed", advice))
     return checks or [Check("runs", "ok", "no run is blocked")]
 

@@ -116,10 +116,10 @@ def public_keys(texts: str | Iterable[str]) -> list[PublicKey]:
         key = _parse_key(text)
         if not isinstance(key, PublicKey):
             problem = "This is a private key. Keep it secret" if _PRIVATE in text else "Invalid public key"
-            raise ConfigError(f"{problem}: expected NAME+ID+KEY, as printed by `agentbook key`.")
+            raise ConfigError(f"{problem}: expected NAME+ID+KEY, as printed by `agentbook proof key`.")
         keys.append(key)
     if not keys:
-        raise ConfigError("The public key is empty. Ask the signer for the output of `agentbook key`.")
+        raise ConfigError("The public key is empty. Ask the signer for the output of `agentbook proof key`.")
     return keys
 
 
@@ -224,7 +224,7 @@ def _warn_once(file: str) -> None:
     notify(
         log,
         f"Other users can open the signing key {file}, so it signs no more runs. If only you have ever had it, run "
-        "`chmod 600` on it. Otherwise run `agentbook key --new`.",
+        "`chmod 600` on it. Otherwise run `agentbook proof key --new`.",
     )
 
 

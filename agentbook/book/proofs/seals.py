@@ -376,7 +376,7 @@ async def prove(connection: Connection, run: str, call: Call | int | str | None,
             if may_create_key and seal is None and not keyring.trusted:
                 signer = await asyncio.to_thread(signing_key, connection.settings)
             if signer is None:
-                advice = f"Create one with `agentbook key`, or set {VARIABLE}."
+                advice = f"Create one with `agentbook proof key`, or set {VARIABLE}."
                 raise UsageError(f"Cannot seal run {root}: this process has no signing key. {advice}")
             seal = await _seal(connection, tree, [*found.texts.values()], signer, seal)
             data = await asyncio.to_thread(seal.proof_of, statement)

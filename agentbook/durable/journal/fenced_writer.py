@@ -579,8 +579,8 @@ class Writer:
         if isinstance(error, StreamFull):
             return JournalFull(
                 f"The journal has no room for {pending.what} of run {self.place.run} ({len(pending.data):,} bytes). "
-                "Purge ended runs (`agentbook purge RUN`) or raise the stream's limit. The run continues once there "
-                f"is room. Server error: {error}"
+                "Purge ended runs (`agentbook control purge RUN`) or raise the stream's limit. The run continues once "
+                f"there is room. Server error: {error}"
             )
         if isinstance(error, PermissionDenied):
             return ConfigError(

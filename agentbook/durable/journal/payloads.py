@@ -89,7 +89,7 @@ async def store_value(connection: Connection, run: str, value: bytes, what: str,
         if name is not None or await connection.blobs.size(object_name) != len(value):
             await connection.blobs.put(object_name, value)
     except StreamFull as error:
-        advice = "make room in the object store: purge ended runs (`agentbook purge RUN`) or raise its limit"
+        advice = "make room in the object store: purge ended runs (`agentbook control purge RUN`) or raise its limit"
         limit = min(INLINE_BYTES, connection.max_payload // 2)
         raise PayloadTooLarge(f"{what} (the object store is full: {error})", len(value), limit, advice) from None
     except Undecided as error:

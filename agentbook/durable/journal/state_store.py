@@ -125,7 +125,7 @@ async def _own(connection: Connection, run: str, digests: Collection[str], read:
     try:
         await SharedObjects(connection).keep(root_of(run), digests, read)
     except StreamFull as error:
-        advice = "purge ended runs (`agentbook purge RUN`) or raise its limit"
+        advice = "purge ended runs (`agentbook control purge RUN`) or raise its limit"
         raise ValueNotJournalable("The state", f"the object store is full ({error}); {advice}") from None
     except Undecided as error:
         raise JournalUnavailable(f"The server did not confirm the state of run {run} in time: {error}") from None

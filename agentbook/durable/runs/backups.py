@@ -219,7 +219,7 @@ def contents_of(file: Path) -> Contents:
         raise UsageError(f"Cannot read {file}: {error.strerror}") from error
     except (BadZipFile, zlib_error, KeyError, ValueError) as error:
         raise UsageError(
-            f"{file} is damaged, or was not made by this version of `agentbook backup`. Nothing was changed."
+            f"{file} is damaged, or was not made by this version of `agentbook server backup`. Nothing was changed."
         ) from error
 
 

@@ -208,7 +208,7 @@ async def replay_dead_letter(connection: Connection, seq: int) -> str:
     prefixes = tuple(connection.names.subject(kind, "") for kind in ("history", "wake", "input"))
     # Validate the subject: the letter may come from an untrusted backup, and server API requests are messages too.
     if stored is None or not subject.startswith(prefixes) or subject.split() != [subject]:
-        raise UsageError(f"Dead letter {seq} not found. See `agentbook dead list`.")
+        raise UsageError(f"Dead letter {seq} not found. See `agentbook server dead-letters`.")
     # The server might drop the original message id as a duplicate. This id still deduplicates a repeated replay.
     await store(connection, subject, stored.data, what=f"dead letter {seq}", msg_id=f"replay.{seq}")
     await connection.delete(DEAD, seq)

@@ -227,7 +227,7 @@ async def _refuse_torn(connection: Connection, run: RunSnapshot) -> None:
     if ahead or fold.iteration > run.step.iteration or fold.upto < (run.step.accepted_seq or 0):
         raise JournalTruncated(
             f"Cannot resume run {run.run} in this copy: the run advanced while its folder was being copied. Cancel it "
-            "here, or copy the book with `agentbook backup`, which is safe while runs are executing."
+            "here, or copy the book with `agentbook server backup`, which is safe while runs are executing."
         )
 
 

@@ -341,7 +341,7 @@ def _how_to_decide(run: str, call: str) -> tuple[str, str]:
 
 def _how_to_continue(run: str) -> tuple[str, str]:
     code = f"book.get({run!r}).resume() after fixing the code, or .retry() for a new attempt"
-    return code, f"{_shell('resume', run)} (or {_shell('retry', run)})"
+    return code, f"{_shell('resume', run)} (or {_shell('control retry', run)})"
 
 
 async def _halt_of(connection: Connection, run: RunSnapshot) -> Waiting | None:
@@ -367,7 +367,7 @@ def _limit_halt(run: RunSnapshot, bound: str, since: str) -> Waiting:
     kind = "budget" if bound in BUDGET_BOUNDS else "limit"
     code = f"book.get({run.run!r}).resume({bound}=…), or .fail() to fail the run"
     option = bound.replace("_", "-")
-    command = f"{_shell('resume', run.run)} --{option} N (or {_shell('fail', run.run)})"
+    command = f"{_shell('resume', run.run)} --{option} N (or {_shell('control fail', run.run)})"
     return Waiting(kind, run.run, bound, run.type, since, code, command, cause=run.step.halt or "")
 
 
@@ -421,4 +421,4 @@ def _question(run: str, question: Question) -> Waiting:
 
 
 def _shell(command: str, *words: str) -> str:
-    return shlex.join(("agentbook", command, *words))
+    return shlex.join(("agentbook", *command.split(), *words))

@@ -680,7 +680,10 @@ def _describe_failure(target: Target, address: str, cause: Exception, timeout: f
         )
     if isinstance(cause, OSError):
         if target.embedded:
-            return "server_not_found", f"the embedded server at {address} is not responding: see `agentbook status`"
+            return (
+                "server_not_found",
+                f"the embedded server at {address} is not responding: see `agentbook server status`",
+            )
         return "server_not_found", (
             f"no server at {address} ({_short(cause)}): check the network, start a server there, or omit the URL to "
             "use the embedded server"

@@ -326,7 +326,7 @@ async def ensure(connection: StreamClient, base: str) -> None:
         return
     if _notes_in(existing).get(RESTORING):
         raise ConfigError(
-            "This book is only partly restored. Wait for `agentbook restore` to finish, or run the command again."
+            "This book is only partly restored. Wait for `agentbook server restore` to finish, or run it again."
         )
     differences = mismatches(existing, _properties(connection.names, base))
     if differences:

@@ -132,11 +132,13 @@ class Lease:
                 return
 
     def _listen(self) -> bool:
-        """Apply status updates until the supervisor exits. Return True if `agentbook down` stopped it."""
+        """Apply status updates until the supervisor exits. Return True if `agentbook server down` stopped it."""
         with contextlib.suppress(OSError, ValueError), self._socket.makefile("rb") as lines:
             for answer in map(json.loads, lines):
                 if "bye" in answer:
-                    self.trouble = f"the server in {self.dir} was stopped by `agentbook down`: run `agentbook up`"
+                    self.trouble = (
+                        f"the server in {self.dir} was stopped by `agentbook server down`: run `agentbook server up`"
+                    )
                     return True
                 self._update(answer)
         return False
@@ -266,7 +268,7 @@ def down(settings: Settings, *, force: bool = False) -> bool:
             names = ", ".join(str(pid) for pid in users)
             raise UsageError(
                 f"The server in {folder.path} is in use by process {names}. Close the book there, or run `agentbook "
-                "down --force`."
+                "server down --force`."
             )
         held.settimeout(_START_SECONDS)
         while held.recv(4096):
@@ -294,7 +296,8 @@ def _lease(settings: Settings, folder: Folder) -> tuple[socket.socket, Answer] |
     held.close()
     raise ConfigError(
         f"The server in {folder.path} runs with durability {answer.get('durability')!r}, not {settings.durability!r}. "
-        f"Set AGENTBOOK_DURABILITY={answer.get('durability')}, use another folder, or run `agentbook down` first."
+        f"Set AGENTBOOK_DURABILITY={answer.get('durability')}, use another folder, or run "
+        "`agentbook server down` first."
     )
 
 

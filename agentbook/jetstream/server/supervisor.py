@@ -7,8 +7,8 @@ A *lease* is an open loopback connection to the supervisor, on which both sides 
 (credentials.py). It needs no heartbeat and never expires: the operating system closes the socket when the client
 exits, even after SIGKILL.
 
-The server and supervisor exit `server_grace` seconds after the last lease is released, on `agentbook down` or SIGTERM,
-or when the folder disappears. Except after `down`, any remaining lease starts a new supervisor.
+The server and supervisor exit `server_grace` seconds after the last lease is released, on `agentbook server down`
+or SIGTERM, or when the folder disappears. Except after `down`, any remaining lease starts a new supervisor.
 
 ``python -m agentbook.jetstream.server.supervisor FOLDER BINARY DURABILITY GRACE`` detaches and prints one line of JSON
 once the server is listening or has failed. To start quickly, it imports only the standard library and `cryptography`.

@@ -193,7 +193,9 @@ def test_the_cli_exports_inert_csv_and_exact_json(book):
     finished(book, clerk, hostile, "order")
 
     def calls(*arguments):
-        return run_agentbook("calls", "--tool", "refund", "--values", *arguments, env=environment(book.settings))
+        return run_agentbook(
+            "journal", "calls", "--tool", "refund", "--values", *arguments, env=environment(book.settings)
+        )
 
     [row] = csv.DictReader(io.StringIO(calls().stdout))
     assert list(row) == list(book.calls(values=True))

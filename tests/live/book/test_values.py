@@ -276,7 +276,7 @@ def test_a_terminal_shows_typed_values_without_their_classes(book, order_class, 
     monkeypatch.setenv("AGENTBOOK_DURABILITY", book.settings.durability)
     monkeypatch.setenv("AGENTBOOK_DIR", str(book.settings.dir))
     for command in ("attach", "inputs"):
-        assert "number" in CliRunner().invoke(app, [command, "r"]).output
+        assert "number" in CliRunner().invoke(app, ["control", command, "r"]).output
 
 
 SHOP = """
@@ -436,10 +436,15 @@ def test_printed_run_data_cannot_control_a_terminal_or_forge_a_line(book):
             run.wait(until="pause")
         shown += [stopped.value, run.info, run.timeline, run.chat, run.graph(), run.costs()]
         shown += [typed("show", run.id, "--full"), typed("journal", "show", run.id)]
-    shown += [typed("runs"), typed("pending"), typed("inputs", trip.id), listed := typed("pending", "--json")]
+    shown += [
+        typed("runs"),
+        typed("pending"),
+        typed("control", "inputs", trip.id),
+        listed := typed("pending", "--json"),
+    ]
     shown += [*book.pending(), *(each._repr_mimebundle_()["text/plain"] for each in (book.runs(), book.pending()))]
     trip.cancel(hostile)
-    shown += [typed("attach", trip.id), *asyncio.run(streamed(trip))]
+    shown += [typed("control", "attach", trip.id), *asyncio.run(streamed(trip))]
     lines = [line for each in shown for line in str(each).split("\n")]
     assert [line for line in lines if not line.isprintable() or line.startswith("FORGED")] == []
     assert json.loads(listed)[0]["prompt"] == hostile

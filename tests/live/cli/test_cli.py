@@ -113,36 +113,36 @@ def test_status_reports_a_halted_run_after_its_server_has_stopped(folder):
 
     with agentbook.open(settings=folder.settings) as book, pytest.raises(agentbook.RunHalted):
         book.start(Handler("hand", handle)).wait()
-    folder("down")
-    assert "1 halted" in folder("status", code=1)
-    assert "no server runs" in folder("down")
+    folder("server", "down")
+    assert "1 halted" in folder("server", "status", code=1)
+    assert "no server runs" in folder("server", "down")
 
 
 def test_up_status_and_down_start_show_and_stop_the_folders_server(folder):
-    assert "no server runs" in folder("status")
-    assert folder.json("status") is None
-    said = folder("up")
-    found = folder.json("status")
+    assert "no server runs" in folder("server", "status")
+    assert folder.json("server", "status") is None
+    said = folder("server", "up")
+    found = folder.json("server", "status")
     assert found["url"] in said
     assert found["durability"] == "process"
-    assert str(found["supervisor_pid"]) in folder("status")
-    assert folder("down").strip() == "down"
-    assert "no server runs" in folder("down")
-    assert folder.json("status") is None
+    assert str(found["supervisor_pid"]) in folder("server", "status")
+    assert folder("server", "down").strip() == "down"
+    assert "no server runs" in folder("server", "down")
+    assert folder.json("server", "status") is None
 
 
 def test_down_refuses_a_server_in_use_unless_forced(folder):
     lease = embedded.acquire(folder.settings)
-    assert str(os.getpid()) in folder("down", code=2)
-    assert folder("down", "--force").strip() == "down"
+    assert str(os.getpid()) in folder("server", "down", code=2)
+    assert folder("server", "down", "--force").strip() == "down"
     lease.release()
 
 
 def test_the_folder_can_be_named_on_the_command_line(folder, tmp_path):
-    folder("up")
+    folder("server", "up")
     elsewhere = Cli(Settings(dir=tmp_path / "other", durability="process"))
-    assert elsewhere.json("status") is None
-    assert elsewhere.json("status", "--dir", str(folder.settings.dir))["durability"] == "process"
+    assert elsewhere.json("server", "status") is None
+    assert elsewhere.json("server", "status", "--dir", str(folder.settings.dir))["durability"] == "process"
 
 
 def test_doctor_exit_code_reflects_its_checks(cli):
@@ -161,7 +161,7 @@ def test_doctor_warns_of_a_closed_book_only_if_a_run_is_unfinished(folder, is_fi
     with agentbook.open(settings=folder.settings) as book:
         run = book.start(nap, 0 if is_finished else NEVER)
         wait_until(lambda: run.status == ("completed" if is_finished else "waiting"))
-    folder("down")
+    folder("server", "down")
     report = folder("doctor")
     assert ("no run is blocked" in report) == is_finished
     assert ("no run can make progress" in report) != is_finished
@@ -170,10 +170,10 @@ def test_doctor_warns_of_a_closed_book_only_if_a_run_is_unfinished(folder, is_fi
 
 def test_only_up_makes_a_book_in_a_folder_that_has_none(tmp_path):
     cli = Cli(Settings(dir=tmp_path / "typo", durability="process", server_grace=0.2))
-    for command in (["runs"], ["show", "r"], ["pending"], ["prune", "--older-than", "1d"]):
+    for command in (["runs"], ["show", "r"], ["pending"], ["control", "purge", "--older-than", "1d"]):
         assert f"No book found in {tmp_path}/typo" in cli(*command, code=2)
     assert not (tmp_path / "typo").exists()
-    cli("up")
+    cli("server", "up")
     assert f"No runs yet in {tmp_path}/typo" in cli("runs")
     assert f"No runs yet in {tmp_path}/typo" in cli("runs", "--dir", str(tmp_path)), "the folder it lies in will do"
     wait_until(lambda: embedded.status(cli.settings) is None)
@@ -279,10 +279,10 @@ def test_journal_show_prints_the_records(book, cli):
 
 def test_effects_lists_a_key_and_release_frees_it(book, cli):
     asyncio.run(book.once("refund:42", abs, 42))
-    assert "refund:42  done" in cli("effects")
-    assert "no call has used this key" in cli("release", "refund:43", code=2)
-    cli("release", "refund:42")
-    assert [effect["state"] for effect in cli.json("effects", "refund:42")] == ["released"]
+    assert "refund:42  done" in cli("effects", "list")
+    assert "no call has used this key" in cli("effects", "release", "refund:43", code=2)
+    cli("effects", "release", "refund:42")
+    assert [effect["state"] for effect in cli.json("effects", "list", "refund:42")] == ["released"]
 
 
 def test_journal_check_passes_a_clean_journal(book, cli):
@@ -308,26 +308,26 @@ def test_journal_check_fails_a_broken_journal_and_shows_the_records(new_book, ag
 
 def test_calls_lists_the_calls_and_shows_the_request_of_one(book, cli):
     two_turns(book)
-    listed = cli.json("calls", "r")
+    listed = cli.json("journal", "calls", "r")
     assert [call["kind"] for call in listed] == [call.kind for call in book.get("r").calls()]
     last = listed[-1]["position"]
     request = book.get("r").calls()[-1].request
-    assert cli.json("calls", "r", last)["request"] == request.model_dump(mode="json")
-    assert str(request) in cli("calls", "r", last)
-    assert "no call" in cli("calls", "r", "99", code=2)
+    assert cli.json("journal", "calls", "r", last)["request"] == request.model_dump(mode="json")
+    assert str(request) in cli("journal", "calls", "r", last)
+    assert "no call" in cli("journal", "calls", "r", "99", code=2)
 
 
 def test_graph_prints_each_format_and_names_them_if_asked_for_another(book, cli):
     two_turns(book)
-    assert cli("graph", "r").startswith("flowchart")
-    assert cli("graph", "r", "--format", "dot").startswith("digraph")
-    assert "<svg" in cli("graph", "r", "--format", "svg")
-    assert "mermaid" in cli("graph", "r", "--format", "png", code=2)
+    assert cli("journal", "graph", "r").startswith("flowchart")
+    assert cli("journal", "graph", "r", "--format", "dot").startswith("digraph")
+    assert "<svg" in cli("journal", "graph", "r", "--format", "svg")
+    assert "mermaid" in cli("journal", "graph", "r", "--format", "png", code=2)
 
 
 def test_attach_prints_the_answer_of_a_finished_run(book, cli):
     two_turns(book)
-    assert cli("attach", "r") == f"run r is finished\n{DONE}\n"
+    assert cli("control", "attach", "r") == f"run r is finished\n{DONE}\n"
 
 
 def test_resolve_names_its_own_options_where_none_or_two_are_given(book, cli):
@@ -343,7 +343,7 @@ def test_failed_run_shows_its_error_and_location(book, cli):
     book.start(Agent("looker", model=model), "hi", run_id="r")
     wait_until(lambda: book.get("r").status == "failed")
     where = f"raised at test_cli.py:{model.__code__.co_firstlineno + 1}, in model: raise Failure"
-    assert f"Failure: down · {where}" in " ".join(cli("attach", "r", code=1).split())
+    assert f"Failure: down · {where}" in " ".join(cli("control", "attach", "r", code=1).split())
     assert where in cli("show", "r")
 
 
@@ -367,7 +367,7 @@ def test_runs_halted_by_a_bug_show_it_and_resume_together(book, cli):
 
 
 def test_attach_waits_for_a_live_run_and_an_interrupt_leaves_it(book, cli, held):
-    command, given = [*COMMAND, "attach", "r"], environment(cli.settings)
+    command, given = [*COMMAND, "control", "attach", "r"], environment(cli.settings)
     piped = subprocess.PIPE
     with subprocess.Popen(command, env=given, stdout=piped, stderr=piped, text=True) as attached:
         assert "running" in attached.stdout.readline()
@@ -393,25 +393,35 @@ def test_resume_dispatches_a_halted_run(halted, cli):
 
 
 def test_retry_starts_a_new_attempt(halted, cli):
-    assert "new attempt" in cli("retry", "r")
+    assert "new attempt" in cli("control", "retry", "r")
     assert halted.wait() == DONE
     assert {record.attempt for record in halted.journal()} == {1, 2}
 
 
 def test_retry_of_a_run_that_is_not_halted_says_so(book, cli):
     two_turns(book)
-    assert "completed" in cli("retry", "r", code=2)
+    assert "completed" in cli("control", "retry", "r", code=2)
 
 
 def test_cancel_ends_a_run_and_keeps_the_reason(book, cli, held):
     assert "cancelled" in cli("cancel", "r", "--reason", "changed my mind")
     assert book.get("r").status == "cancelled"
-    assert "changed my mind" in cli("attach", "r", code=1)
+    assert "changed my mind" in cli("control", "attach", "r", code=1)
 
 
 @pytest.mark.parametrize(
     "command",
-    ["show", "attach", "resume", "retry", "stop", "cancel", "graph", "journal show", "journal check"],
+    [
+        "show",
+        "control attach",
+        "resume",
+        "control retry",
+        "control stop",
+        "cancel",
+        "journal graph",
+        "journal show",
+        "journal check",
+    ],
 )
 def test_an_unknown_run_is_named_in_one_line(cli, command):
     said = cli(*command.split(), "nobody", code=2)
@@ -442,7 +452,9 @@ def test_version_and_help(cli):
 
 
 @pytest.mark.rule("lazy-commands")
-@pytest.mark.parametrize(("argument", "expected"), [("--help", "backup"), ("resmue", "Did you mean 'resume'")])
+@pytest.mark.parametrize(
+    ("argument", "expected"), [("--help", "doctor"), ("resmue", "Did you mean `agentbook resume`")]
+)
 def test_the_help_and_a_typo_import_no_command(argument, expected):
     code = "import atexit, sys; atexit.register(lambda: print(*sys.modules)); from agentbook.cli import main; main()"
     done = subprocess.run([sys.executable, "-c", code, argument], capture_output=True, text=True)
@@ -450,7 +462,23 @@ def test_the_help_and_a_typo_import_no_command(argument, expected):
     assert re.findall(r"agentbook\.(?:cli\.\w+|book)", done.stdout) == ["agentbook.cli.app"]
 
 
-@pytest.mark.parametrize(("typed", "expected"), [("resu", "resume"), ("journal ch", "check"), ("runs --j", "--json")])
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("down", "server down"),
+        ("dead list", "server dead-letters"),
+        ("resolve-key", "effects resolve"),
+        ("prove", "proof create"),
+        ("control cancel", "cancel"),
+    ],
+)
+def test_a_command_in_the_wrong_place_is_refused_with_the_right_one(typed, meant):
+    done = CliRunner().invoke(app, typed, env={"COLUMNS": "200"})
+    assert done.exit_code == 2
+    assert f"Did you mean `agentbook {meant}`?" in done.output
+
+
+@pytest.mark.parametrize(("typed", "expected"), [("doc", "doctor"), ("journal ch", "check"), ("runs --j", "--json")])
 def test_the_shell_completes_commands_and_options(typed, expected):
     request = {"COMP_WORDS": f"agentbook {typed}", "COMP_CWORD": str(len(typed.split()))}
     done = CliRunner().invoke(app, env={"_AGENTBOOK_COMPLETE": "complete_bash", **request})
@@ -460,9 +488,25 @@ def test_the_shell_completes_commands_and_options(typed, expected):
 def test_reused_input_id_with_different_text_warns_in_one_line(book):
     run = book.start(Agent("talker", model=ScriptedModel([DONE, DONE])), "hi", run_id="r", conversation=True)
     run.steer("one", request_id="m")
-    command = [*COMMAND, "steer", "r", "two", "--id", "m"]
+    command = [*COMMAND, "control", "steer", "r", "two", "--id", "m"]
     done = subprocess.run(command, env=environment(book.settings), capture_output=True, text=True, check=True)
     assert re.fullmatch(r"warning: The steer 'two' was not sent: .*\n", done.stderr)
+
+
+def test_steer_sends_a_follow_up_only_with_its_option(book, cli, held):
+    cli("control", "steer", "r", "now")
+    cli("control", "steer", "r", "later", "--follow-up")
+    modes = {sent["content"]: sent["mode"] for sent in cli.json("control", "inputs", "r")}
+    assert modes == {"now": "steer", "later": "follow_up"}
+
+
+def test_purge_takes_either_a_run_or_an_age_and_a_dry_run_deletes_nothing(book, cli):
+    two_turns(book)
+    for arguments in ([], ["r", "--older-than", "0s"], ["r", "--dry-run"]):
+        assert "either RUN or --older-than" in cli("control", "purge", "--yes", *arguments, code=2)
+    assert "1 run would be removed" in cli("control", "purge", "--yes", "--older-than", "0s", "--dry-run")
+    assert "1 run removed" in cli("control", "purge", "--yes", "--older-than", "0s")
+    assert book.runs() == []
 
 
 def test_a_record_that_cannot_be_read_is_damage(new_book, agentbook_settings):
@@ -493,8 +537,8 @@ def test_a_value_may_begin_with_a_dash_and_a_mistyped_option_is_no_value(book, c
 def test_server_commands_use_agentbook_url_unless_dir_is_given(book, tmp_path):
     login = book.core.target.token or f"{book.core.target.user}:{book.core.target.password}"
     there = Cli(Settings(dir=tmp_path / "none"), AGENTBOOK_URL=book.core.target.url.replace("//", f"//{login}@") + "\n")
-    assert there.json("status")["url"] == book.core.target.url
-    assert "agentbook down --dir" in there("down", code=2)
+    assert there.json("server", "status")["url"] == book.core.target.url
+    assert "agentbook server down --dir" in there("server", "down", code=2)
     assert "No book found" in there("runs", "--dir", str(tmp_path), code=2)
 
 
@@ -503,10 +547,12 @@ def test_fork_runs_the_code_of_a_file_and_verify_calls_the_result_an_experiment(
     (code := tmp_path / "other.py").write_text(
         "from agentbook import Agent, ScriptedModel\nother = Agent('looker', model=ScriptedModel(['-', 'edited']))\n"
     )
-    assert cli("fork", "r", "--id", "f", "--at", "look", "--value", "7", "--code", f"{code}:other").endswith("edited\n")
+    assert cli("control", "fork", "r", "--id", "f", "--at", "look", "--value", "7", "--code", f"{code}:other").endswith(
+        "edited\n"
+    )
     assert book.get("f").calls().find("look").output == 7
     proof = book.get("f").prove("look").save(tmp_path / "look.tlog-proof")
-    statement = cli.json("verify", str(proof), "--key", book.key())["statement"]
+    statement = cli.json("proof", "verify", str(proof), "--key", book.key())["statement"]
     assert (statement["experiment"], statement["status"]) == (True, "not_executed")
 
 
@@ -518,7 +564,7 @@ def test_fork_reports_a_held_call_without_a_terminal(book, cli, tmp_path):
         "def mail() -> None: 'Mail.'\n"
         "other = Agent('looker', model=ScriptedModel([ToolCall('mail', {}), 'mailed']), tools=[mail])\n"
     )
-    command, errors = [*COMMAND, "fork", "r", "--id", "f", "--code", f"{code}:other"], tmp_path / "errors"
+    command, errors = [*COMMAND, "control", "fork", "r", "--id", "f", "--code", f"{code}:other"], tmp_path / "errors"
     with errors.open("w") as stderr:
         child = subprocess.Popen(command, env=environment(cli.settings), stdout=subprocess.DEVNULL, stderr=stderr)
     try:

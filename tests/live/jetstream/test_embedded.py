@@ -351,7 +351,7 @@ def test_down_is_refused_while_others_use_the_server_unless_forced(settings, acq
     assert embedded.down(settings) is False
     lease = acquire()
     supervisor, server = pids(lease)
-    with pytest.raises(UsageError, match=rf"{os.getpid()}.*agentbook down --force"):
+    with pytest.raises(UsageError, match=rf"{os.getpid()}.*agentbook server down --force"):
         embedded.down(settings)
     assert alive(server)
     assert embedded.down(settings, force=True) is True

@@ -309,7 +309,7 @@ def test_open_book_reports_a_server_failure_and_recovers(tmp_path, bad_day, part
             with pytest.raises(TimeoutError, match=f"it is blocked because .*{said}"):
                 run.wait(0)
             if place.exists():
-                told = CliRunner().invoke(app, ["status", "--dir", str(place)])
+                told = CliRunner().invoke(app, ["server", "status", "--dir", str(place)])
                 assert (told.exit_code, said in told.output) == (1, True)
                 with raises_reason(ServerError, "store_unavailable", match=said):
                     embedded.acquire(book.settings)

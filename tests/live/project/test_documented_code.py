@@ -15,6 +15,7 @@ import subprocess
 import sys
 import textwrap
 import typing
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from types import ModuleType
@@ -175,16 +176,55 @@ def mentions(pattern: str, *languages: str) -> list[tuple[str, typing.Any]]:
     return found
 
 
+def command_options(group: typing.Any) -> dict[str, set[str]]:
+    """Return the options of every command in a group, by the words that name the command."""
+    found = {}
+    for name, command in group.commands.items():
+        if hasattr(command, "commands"):
+            found |= {f"{name} {member}": options for member, options in command_options(command).items()}
+        else:
+            found[name] = {option for parameter in command.params for option in parameter.opts}
+    return found
+
+
+def is_command(arguments: str, commands: dict[str, set[str]]) -> bool:
+    used = set(re.findall(r"(?<!\S)--[\w-]+", arguments))
+    return any(re.match(rf"{name}(?![\w-])", arguments) and used <= options for name, options in commands.items())
+
+
 def test_every_command_and_option_that_a_page_mentions_exists():
-    missing, root = [], typer.main.get_command(command_line)
-    for page, (arguments,) in mentions(r"(?:venv/bin/)?agentbook (.+)", "sh"):
-        command, words = root, arguments.split()
-        while hasattr(command, "commands"):
-            command = command.commands.get(words.pop(0))
-        options = {name for parameter in getattr(command, "params", ()) for name in parameter.opts}
-        if command is None or {word for word in words if word.startswith("--")} - options:
-            missing.append(f"{page}: agentbook {arguments}")
-    assert missing == []
+    commands = command_options(typer.main.get_command(command_line))
+    used = mentions(r"(?:venv/bin/)?agentbook (.+)", "sh")
+    assert [(page, arguments) for page, (arguments,) in used if not is_command(arguments, commands)] == []
+
+
+def strings_in(path: Path) -> Iterator[str]:
+    """Yield the strings of a module, and the commands that it builds with ``_shell`` or ``shlex.join``."""
+    for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+        match node:
+            case ast.Constant(str(string)):
+                yield string
+            case ast.JoinedStr(parts):
+                yield "".join(str(part.value) if isinstance(part, ast.Constant) else "X" for part in parts)
+            case ast.Call(ast.Name("_shell"), [ast.Constant(command), *_]):
+                yield f"`agentbook {command}`"
+            case ast.List([ast.Constant("agentbook"), *words]):
+                yield f"`agentbook {' '.join(str(word.value) for word in words if isinstance(word, ast.Constant))}`"
+
+
+def test_every_command_and_option_that_a_message_mentions_exists():
+    commands = command_options(typer.main.get_command(command_line))
+    words = "|".join({word for name in commands for word in name.split()})
+    # Outside backticks, only one of the commands' words tells a command from a sentence about agentbook.
+    mention = re.compile(rf"(?:`agentbook (?=[a-z])|(?<![%\w.])agentbook (?=(?:{words})\b))([^`;\n]+?)(?=[`;\n]|\. |$)")
+    used = {
+        (path.name, arguments)
+        for path in (ROOT / "agentbook").rglob("*.py")
+        for string in strings_in(path)
+        for arguments in mention.findall(string)
+    }
+    assert ("pending.py", "control retry") in used
+    assert [(name, arguments) for name, arguments in sorted(used) if not is_command(arguments, commands)] == []
 
 
 def test_every_magic_that_a_page_mentions_exists():

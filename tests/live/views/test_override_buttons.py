@@ -151,11 +151,11 @@ def test_the_command_line_lists_the_rulings_and_records_one(book, bank, monkeypa
 
     run = changed_run(book, bank, "charge")
     halted(run)
-    assert "agentbook override r renamed pay charge" in cli("pending")
+    assert "agentbook control override r renamed pay charge" in cli("pending")
     assert json.loads(cli("pending", "--json"))[0]["mismatch"]["attempted"] == "charge"
     with pytest.raises(UsageError, match="renamed takes 2"):
-        cli("override", "r", "renamed", "pay")
-    cli("override", "r", "renamed", "pay", "charge")
+        cli("control", "override", "r", "renamed", "pay")
+    cli("control", "override", "r", "renamed", "pay", "charge")
     assert (run.wait(), bank.paid) == (["receipt 1"], ["ann"])
 
 

@@ -46,7 +46,7 @@ def test_a_run_halts_before_exceeding_its_budget_and_resumes_once_it_is_raised(b
     assert (waiting.kind, waiting.subject, waiting.command) == (
         "budget",
         "max_model_calls",
-        "agentbook resume r --max-model-calls N (or agentbook fail r)",
+        "agentbook resume r --max-model-calls N (or agentbook control fail r)",
     )
     assert "max_model_calls of run r is 1, and it has made 1 model call" in str(run.timeline)
     run.resume()

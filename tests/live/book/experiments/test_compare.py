@@ -185,7 +185,15 @@ def test_anything_but_two_runs_is_refused(book):
 
 def test_the_command_compares_a_run_with_a_file(book, agentbook_settings, tmp_path):
     first, second = ended(book, clerk("Yes.")), ended(book, clerk("No."))
-    command = [sys.executable, "-m", "agentbook", "compare", first.id, str(second.export(tmp_path / "run.jsonl"))]
+    command = [
+        sys.executable,
+        "-m",
+        "agentbook",
+        "journal",
+        "compare",
+        first.id,
+        str(second.export(tmp_path / "run.jsonl")),
+    ]
     done = subprocess.run(command, env=environment(agentbook_settings), capture_output=True, text=True, check=True)
     assert "+ result: {+No+}." in done.stdout
 

@@ -369,9 +369,9 @@ def test_a_restored_book_keeps_the_seals_of_ended_runs(tmp_path, settings, book)
     waiting.pending(DEADLINE)
     proof, key = ended.prove(), book.key()
     waiting.prove("register")
-    command(settings, "backup", tmp_path / "book.zip")
+    command(settings, "server", "backup", tmp_path / "book.zip")
     copy = replace(settings, dir=tmp_path / "copy")
-    command(copy, "restore", tmp_path / "book.zip")
+    command(copy, "server", "restore", tmp_path / "book.zip")
     with agentbook.open(settings=copy) as restored:
         assert restored.get(ended.id).check(key=key)
         assert restored.get(ended.id).prove().data == proof.data
@@ -398,11 +398,11 @@ sys.addaudithook(lambda event, _: event in ("socket.__new__", "subprocess.Popen"
 @pytest.mark.slow
 def test_the_command_line_proves_and_verifies_offline_with_three_exit_codes(book, settings, tmp_path):
     run, file = finished(book), tmp_path / "proof"
-    key = command(settings, "key", "--name", "example.com/shop").strip()
-    command(settings, "prove", run.id, run.calls()[1].position, "-o", file)
+    key = command(settings, "proof", "key", "--name", "example.com/shop").strip()
+    command(settings, "proof", "create", run.id, run.calls()[1].position, "-o", file)
     command(settings, "journal", "check", run.id, "--key", PUBLIC, code=1)
     book.purge(run.id)
-    verify = partial(command, replace(settings, dir=tmp_path / "none"), "verify", prelude=OFFLINE)
+    verify = partial(command, replace(settings, dir=tmp_path / "none"), "proof", "verify", prelude=OFFLINE)
     printed = verify(file, "--key", PUBLIC, "--key", key, "--arguments", "[1]", "--json")
     assert json.loads(printed)["statement"]["output"] == "clear-1"
     assert json.loads(verify(file, "--key", PUBLIC, "--json", code=1))["valid"] is False

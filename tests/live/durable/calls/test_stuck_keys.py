@@ -57,7 +57,7 @@ class Operator:
         self.backed_up = self.bank.receipts(), [*self.runs]
         set_hook(lambda reached: reached.name == "after_backup_cut" and meanwhile())
         try:
-            self.command("backup", self._file)
+            self.command("server", "backup", self._file)
         finally:
             set_hook(None)
 
@@ -69,7 +69,7 @@ class Operator:
             self.bank.refund(receipt)
         for receipt in receipts:
             (self.bank.folder / receipt).touch()
-        self.command("restore", self._file, "--replace")
+        self.command("server", "restore", self._file, "--replace")
 
     def effects(self, key=None):
         with self.book() as book:
@@ -79,9 +79,9 @@ class Operator:
         return [effect.state for effect in self.effects(f"pay:{order}")]
 
     def settle(self):
-        """Follow the commands that `agentbook effects` prints, with the outcomes that the bank knows."""
+        """Follow the commands that `agentbook effects list` prints, with the outcomes that the bank knows."""
         for _ in range(3):  # a cancel may be followed by a release
-            for line in self.command("effects").splitlines():
+            for line in self.command("effects", "list").splitlines():
                 if line.startswith("To settle"):
                     self._follow(shlex.split(line.partition(": agentbook ")[2].partition(" (or")[0]))
         assert [effect for effect in self.effects() if effect.state in UNSETTLED] == []
@@ -90,16 +90,16 @@ class Operator:
         if words[0] == "cancel":
             self.command(*words)
             return
-        (effect,) = self.effects(words[1])
+        (effect,) = self.effects(words[2])
         receipts = self.bank.receipts(effect.run.split("-")[1])
-        if words[0] == "release":
+        if words[1] == "release":
             for receipt in receipts:
                 self.bank.refund(receipt)
             self.command(*words)
         elif receipts:
             self.command(*(receipts[0] if word == "VALUE" else word for word in words))
         else:
-            self.command(*words[:2], "--did-not-happen")
+            self.command(*words[:3], "--did-not-happen")
 
 
 @pytest.fixture
@@ -205,14 +205,14 @@ def test_a_call_takes_over_the_key_of_one_that_never_started(operator, kind):
 
 def test_an_unknown_key_can_be_resolved_after_a_purge(operator):
     run = operator.start("workflow", 1, "inside_step")
-    assert "agentbook resolve-key pay:1 --value" in operator.command("cancel", run)
+    assert "agentbook effects resolve pay:1 --value" in operator.command("cancel", run)
     with operator.book() as book:
         book.purge(run)
         (effect,) = book.effects()
         assert effect.key is None
-        assert effect.command.startswith(f"agentbook resolve-key {effect.idempotency_key} --value")
-        assert "resolve-key" in book.effects()._repr_mimebundle_()["text/html"]
-        with pytest.raises(UsageError, match="agentbook resolve-key pay:1 --value"):
+        assert effect.command.startswith(f"agentbook effects resolve {effect.idempotency_key} --value")
+        assert "effects resolve" in book.effects()._repr_mimebundle_()["text/html"]
+        with pytest.raises(UsageError, match="agentbook effects resolve pay:1 --value"):
             book.release("pay:1")
         with pytest.raises(UsageError, match="exactly one outcome"):
             book.resolve_key("pay:1")

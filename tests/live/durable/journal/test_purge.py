@@ -308,7 +308,7 @@ def test_purge_command_asks_for_confirmation(book, large, monkeypatch):
     book.start(large, "q", run_id="r").wait()
     monkeypatch.setenv("AGENTBOOK_NAMESPACE", book.settings.namespace)
     monkeypatch.setenv("AGENTBOOK_DURABILITY", "process")
-    command = ["purge", "r", "--dir", str(book.settings.dir)]
+    command = ["control", "purge", "r", "--dir", str(book.settings.dir)]
     refused = CliRunner().invoke(app, command, input="n\n")
     assert refused.exit_code == 1
     assert book.get("r").status == "completed"

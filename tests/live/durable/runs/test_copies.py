@@ -295,21 +295,21 @@ def test_backup_of_active_runs_is_crash_consistent(opened, tmp_path, monkeypatch
 
     monkeypatch.setattr(stream_backups, "download", late)  # as in a large book, whose runs advance during the backup
     wait_until(lambda: runs[-1].info.turns > 2)
-    command("backup", "book.zip", "--dir", "one")
+    command("server", "backup", "book.zip", "--dir", "one")
     enough.set()
     with pytest.raises(UsageError, match="is open"):
-        command("restore", "book.zip", "--dir", "one", "--replace")
+        command("server", "restore", "book.zip", "--dir", "one", "--replace")
     old = id_of(book)
     book.close()
     with pytest.raises(UsageError, match="--replace"):
-        command("restore", "book.zip", "--dir", "one")
+        command("server", "restore", "book.zip", "--dir", "one")
     damaged = bytearray((tmp_path / "book.zip").read_bytes())
     damaged[200] ^= 1
     (tmp_path / "bad.zip").write_bytes(damaged)
     with pytest.raises(UsageError, match="damaged"):
-        command("restore", "bad.zip", "--dir", "one", "--replace")
+        command("server", "restore", "bad.zip", "--dir", "one", "--replace")
 
-    assert "suspended: 6 runs" in command("restore", "book.zip", "--dir", "one", "--replace")
+    assert "suspended: 6 runs" in command("server", "restore", "book.zip", "--dir", "one", "--replace")
     command("resume", "--all", "--reason", "suspended", "--dir", "one")
     book = opened("one")
     book.register(busy, helper)
@@ -331,7 +331,7 @@ def backed_up(opened):
     """The closed book `one` with a waiting run, and `book.zip` of it."""
     with opened("one") as book:
         waiting(book, "asks")
-    command("backup", "book.zip", "--dir", "one")
+    command("server", "backup", "book.zip", "--dir", "one")
 
 
 def test_forged_backup_sends_no_api_requests_and_deletes_nothing(opened, backed_up):
@@ -347,13 +347,13 @@ def test_forged_backup_sends_no_api_requests_and_deletes_nothing(opened, backed_
                 data = good.read(name)
                 bad.writestr(name, json.dumps(json.loads(data) | forged) if name == "book.json" else data)
         with pytest.raises(UsageError, match="Nothing was changed"):
-            command("restore", "bad.zip", "--dir", "one", "--replace")
+            command("server", "restore", "bad.zip", "--dir", "one", "--replace")
     assert opened("one").get("asks").status == "waiting"
 
 
 def test_a_restore_with_more_replicas_than_servers_deletes_nothing(opened, backed_up):
     with pytest.raises(ServerError, match="not restored"):
-        command("restore", "book.zip", "--dir", "one", "--replace", "--replicas", "3")
+        command("server", "restore", "book.zip", "--dir", "one", "--replace", "--replicas", "3")
     assert opened("one").get("asks").status == "waiting"
 
 
@@ -364,10 +364,10 @@ def test_a_restore_that_stops_in_its_first_upload_leaves_no_empty_book(opened, b
     with monkeypatch.context() as patch:
         patch.setattr(stream_backups, "upload", silent)
         with pytest.raises(ServerError, match="not restored"):
-            command("restore", "book.zip", "--dir", "one", "--replace")
+            command("server", "restore", "book.zip", "--dir", "one", "--replace")
     with pytest.raises(ConfigError, match="partly restored"):
         opened("one")
-    command("restore", "book.zip", "--dir", "one")
+    command("server", "restore", "book.zip", "--dir", "one")
     assert opened("one").get("asks").status == "halted"
 
 
@@ -399,9 +399,9 @@ def test_book_moved_to_a_cluster_resumes_only_there(opened, tmp_path, monkeypatc
     book.close()
     leave_asleep(".agentbook", "sleeps")
 
-    command("backup", "shop.zip", "--dir", ".agentbook")
-    command("restore", "shop.zip")
-    command("restore", "shop.zip", "--dir", ".agentbook", "--replace")
+    command("server", "backup", "shop.zip", "--dir", ".agentbook")
+    command("server", "restore", "shop.zip")
+    command("server", "restore", "shop.zip", "--dir", ".agentbook", "--replace")
     assert "3 resumed" in command("resume", "--all", "--reason", "suspended")
     left = opened(".agentbook")
     left.register(order, payer)
@@ -437,8 +437,8 @@ def test_a_backup_has_the_variables_and_files_of_its_runs(opened):
         note_taker("note a", "mail b", "note c", "recall", approve=True), "go", state={"./big": b"x" * 300_000}
     )
     assert run.pending(DEADLINE)
-    command("backup", "book.zip", "--dir", "original")
-    command("restore", "book.zip", "--dir", "restored")
+    command("server", "backup", "book.zip", "--dir", "original")
+    command("server", "restore", "book.zip", "--dir", "restored")
 
     restored = opened("restored")
     assert dict(restored.get(run.id).state) == {"./big": b"x" * 300_000, "notes": ["a"]}

@@ -150,7 +150,7 @@ def test_question_shows_its_deadline_and_then_its_timeout(new_book, clock):
     wait_until(lambda: [each.name for each in book.pending()] == ["size"])
     assert book.pending()[0].until == ""
     told = "timed out: the run continued without an answer at "
-    assert cli(book, "inputs", "r").startswith(f"answer:agreed  {told}")
+    assert cli(book, "control", "inputs", "r").startswith(f"answer:agreed  {told}")
     assert repr(run.inputs()).startswith(f"[<Input answer:agreed: {told}")
     assert "agentbook answer r agreed" not in " ".join(cli(book, "show", "r").split())
 

@@ -376,7 +376,10 @@ def test_run_at_its_limit_shows_the_command_and_resumes_only_with_a_higher_limit
     run = book.start(clerk(paid, max_iterations=2), run_id="r")
     assert "book.get('r').resume(max_iterations=4)" in str(reached(run))
     (waits,) = book.pending()
-    assert (waits.kind, waits.command) == ("limit", "agentbook resume r --max-iterations N (or agentbook fail r)")
+    assert (waits.kind, waits.command) == (
+        "limit",
+        "agentbook resume r --max-iterations N (or agentbook control fail r)",
+    )
     assert "halted · max_iterations of run r is 2" in str(run.timeline)
     assert run.resume() == "halted"
     for wrong in (0, 2.5, math.nan):

@@ -152,9 +152,9 @@ def test_code_that_was_approved_before_the_backup_waits_for_trust(folders, make)
     subject = folders.open("theirs").start(agent, "go", run_id="r").pending(DEADLINE)[0].subject
     folders.close()
     command("approve", "r", subject, "--dir", "theirs")
-    command("backup", "b.zip", "--dir", "theirs")
+    command("server", "backup", "b.zip", "--dir", "theirs")
     embedded.down(Settings(dir=Path("theirs").absolute()), force=True)
-    command("restore", "b.zip", "--dir", "mine")
+    command("server", "restore", "b.zip", "--dir", "mine")
 
     run = folders.open("mine").start(agent, "go", run_id="r")
     run.resume()
