@@ -22,9 +22,9 @@ from agentbook.base.errors import ConfigError, NotRecorded, OutcomeUnknown, Tool
 from agentbook.base.ids import root_of
 from agentbook.book import LoadedRun
 from agentbook.book.recordings import environment
-from agentbook.book.recordings.block_outcomes import BlockOutcomes
-from agentbook.book.recordings.exchanges import AnyExchange, BlockExchange, Exchange, Json, RecordingFile, read
-from agentbook.book.recordings.recorded_model import RecordedModel, Replies
+from agentbook.book.recordings.exchanges import AnyExchange, Exchange, Json, RecordingFile, read
+from agentbook.book.recordings.matcher import Matcher
+from agentbook.book.recordings.recorded_model import RecordedModel
 from agentbook.book.recordings.replayer import differences
 from agentbook.book.recordings.stable_ids import StableIds
 from agentbook.book.runtime.loop_thread import call_on_user_loop
@@ -132,8 +132,7 @@ def _recorded(file: Path, tools: frozenset[str], how_to_record: str) -> Answerin
         raise ConfigError(f"There is no recording {file}. To create it, {how_to_record}.")
     advice = f"To record again, {how_to_record}."
     found = read(file)
-    replies = Replies([exchange for exchange in found if isinstance(exchange, Exchange)], file.name, advice)
-    outcomes = BlockOutcomes([exchange for exchange in found if isinstance(exchange, BlockExchange)], file.name, advice)
+    matcher = Matcher(found, file.name, advice)
     offered = {name for exchange in found for name in _tools_in(exchange)}
     unknown = tools - offered
     if unknown:  # after a typo, the intended tool would run for real
@@ -144,14 +143,14 @@ def _recorded(file: Path, tools: frozenset[str], how_to_record: str) -> Answerin
     def instead(model: Model) -> Model:
         if isinstance(model, ScriptedModel | RecordedModel):
             return model
-        return _FromRecording(model.name, replies)
+        return _FromRecording(model.name, matcher)
 
     description = f"recorded · {_answers(found)} from {file.name}, no key and no network"
     if tools:
         live_tools = _names(offered - tools) or "none"
         description += f" · tools from the recording: {_names(tools)} · tools that run: {live_tools}"
-    interceptor = partial(_recorded_result, replies, outcomes, tools)
-    return Answering(instead, outcome_of=outcomes.outcome_of, description=description, interceptor=interceptor)
+    interceptor = partial(_recorded_result, matcher, tools)
+    return Answering(instead, outcome_of=matcher.outcome_of, description=description, interceptor=interceptor)
 
 
 def _tools_in(exchange: AnyExchange) -> Iterator[str]:
@@ -183,9 +182,7 @@ def _answers(found: Iterable[AnyExchange]) -> str:
     return plural(count, "answer")
 
 
-def _recorded_result(
-    replies: Replies, outcomes: BlockOutcomes, tools: frozenset[str], call: NewCall
-) -> Use | Halt | None:
+def _recorded_result(matcher: Matcher, tools: frozenset[str], call: NewCall) -> Use | Halt | None:
     origin = call.origin
     if call.name not in tools or not isinstance(origin, ToolOrigin | BlockCall):
         return None
@@ -201,9 +198,9 @@ def _recorded_result(
     try:
         with codec.untrusted():
             if isinstance(origin, BlockCall):
-                return _use_of_outcome(outcomes.outcome_of(origin))
+                return _use_of_outcome(matcher.outcome_of(origin))
             with requesting_for(origin.run, origin.redactor):
-                return _use_of_message(replies.result(origin.request(), origin.call, call.name))
+                return _use_of_message(matcher.result(origin.request(), origin.call, call.name))
     except NotRecorded as error:
         return Halt(error)
 
@@ -241,12 +238,12 @@ def _uses_state(call: NewCall) -> bool:
 class _FromRecording:
     """A model that stands in for a live model and replies from the recording."""
 
-    def __init__(self, name: str, replies: Replies) -> None:
+    def __init__(self, name: str, matcher: Matcher) -> None:
         self.name = f"{name}{RECORDED}"
-        self._replies = replies
+        self._matcher = matcher
 
     async def respond(self, request: ModelRequest) -> ModelReply:
-        return self._replies.reply_to(request, requesting_run())
+        return self._matcher.reply_to(request, requesting_run())
 
 
 def _live(file: Path, tools: frozenset[str]) -> Answering:

@@ -12,7 +12,7 @@ from pydantic_core import from_json, to_json
 from agentbook.base import codec
 from agentbook.base.ids import root_of
 from agentbook.book.recordings.exchanges import BlockExchange, Exchange, Json
-from agentbook.book.recordings.recorded_model import masked_keys, renamed, renamed_keys, without_time, without_times
+from agentbook.book.recordings.matcher import masked_keys, renamed, renamed_keys, without_time, without_times
 from agentbook.models.messages import stored
 from agentbook.models.model import BlockCall
 

@@ -1,7 +1,7 @@
 """Which recorded reply a request gets."""
 
 from agentbook.book.recordings.exchanges import Exchange
-from agentbook.book.recordings.recorded_model import Replies
+from agentbook.book.recordings.matcher import Matcher
 from agentbook.models import ModelReply, ModelRequest, UserMessage
 
 HELLO = ModelRequest(messages=[UserMessage(content="hello")])
@@ -9,7 +9,7 @@ HELLO = ModelRequest(messages=[UserMessage(content="hello")])
 
 def recorded(**said):
     exchanges = [Exchange(run.replace("_", "~"), "m", HELLO, ModelReply(text=text)) for run, text in said.items()]
-    return Replies(exchanges, "a.jsonl", "")
+    return Matcher(exchanges, "a.jsonl", "")
 
 
 def test_runs_that_ask_the_same_get_the_replies_in_order_and_each_its_own_again():
