@@ -1,4 +1,4 @@
-"""`TurnCode`: the code behind a turn's calls, which a try records so that a later try can tell what was edited."""
+"""The code behind a call: `TurnCode` says what a try records of it, and `is_edited` compares that with the present."""
 
 from __future__ import annotations
 
@@ -10,7 +10,22 @@ from agentbook.durable.calls.provenance import Provenance, provenance_of
 from agentbook.durable.calls.tool_call_types import DeclaredTool
 from agentbook.durable.journal.records import CallCode
 
+DATA = ("variable ", "file ")
+"""How the names of edited parts begin that are a constant or an initial value, as in `Try.changes`."""
+
 _KEY_NAMES = frozenset({"key", "idempotency_key"})
+
+
+def is_edited(code: Provenance, recorded: str | None, *, ignores_data: bool = False, needs_proof: bool = False) -> bool:
+    """Return whether the code behind a recorded call was edited. An unknown provenance counts as an edit.
+
+    Args:
+        ignores_data: True for a read that is executed and compared, whose result shows whether a variable matters.
+        needs_proof: True to count only the parts that are known to differ, where a needless call could halt the run.
+    """
+    if needs_proof and not code.changes(recorded):
+        return False
+    return any(not (ignores_data and part.startswith(DATA)) for part in code.edits(recorded))
 
 
 class TurnCode:

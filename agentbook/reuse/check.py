@@ -35,13 +35,12 @@ from agentbook.history.run_history import History
 from agentbook.jetstream.client.connection import Connection
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.reuse import originals
-from agentbook.reuse.call_code import TurnCode
+from agentbook.reuse.call_code import TurnCode, is_edited
 from agentbook.reuse.copying import DIVERGED, WAITS, Copier, use_of
 from agentbook.reuse.dry_run import DryRun
 from agentbook.reuse.originals import OriginalCall, journal_of, place_of
 from agentbook.reuse.rereading import Comparison
 from agentbook.reuse.scratch_book import Overlay
-from agentbook.reuse.tries import DATA
 from agentbook.reuse.try_ledger import asking_calls, code_of, effects_in
 
 _CLEANUP_SECONDS = 1.0
@@ -259,7 +258,7 @@ class _CheckInterceptor(Copier):
         before = code_of(recorded)
         if self._code is None or before is None or not call.read_only or recorded in self._past.asking:
             return False
-        return any(not part.startswith(DATA) for part in self._code.of_tool(call.name).edits(before.made_by))
+        return is_edited(self._code.of_tool(call.name), before.made_by, ignores_data=True)
 
     def _why_not_run(self, call: NewCall, recorded: Call) -> WhyNotRun | None:
         if not call.read_only:

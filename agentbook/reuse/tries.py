@@ -24,7 +24,7 @@ from agentbook.durable.calls.rereads import RESULT, VARYING, why_kept
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.models.messages import FINAL_ANSWER
-from agentbook.reuse.call_code import TurnCode
+from agentbook.reuse.call_code import DATA, TurnCode, is_edited
 from agentbook.reuse.copying import DIVERGED, WAITS, Copier, use_of
 from agentbook.reuse.earlier_effects import EarlierEffect, NewEffect, decide_effect
 from agentbook.reuse.originals import OriginalCall, journal_of, place_of
@@ -37,8 +37,6 @@ EARLIER_TRY = "An earlier try"
 """How the reason of each approval that a try asks for begins."""
 
 _MOST_SHOWN = 5
-DATA = ("variable ", "file ")
-"""How the `Try.changes` begin that name a constant or an initial value."""
 
 _VETOES: dict[Veto, str] = {
     "intervened": f"{EARLIER_TRY} was steered, stopped or refused, and did not make this call.",
@@ -189,17 +187,16 @@ class TryInterceptor(Copier):
         if call.kind == "model":
             if self._writer.place.attempt > 1:
                 return False  # the turn was started again to get another reply
-            model = self._code.of_model()
-            return not (earlier.made_by and model.is_comparable(earlier.made_by) and model.edits(earlier.made_by))
+            # An update of Python must not send every request again.
+            is_known = bool(earlier.made_by and self._code.of_model().is_comparable(earlier.made_by))
+            return not (is_known and self._is_edited(call, earlier))
         has_same_world = earlier.after == self._progress.world and not self._progress.has_new_effect
         return has_same_world and not self._is_edited(call, earlier)
 
     def _is_edited(self, call: NewCall, earlier: EarlierCall) -> bool:
         code = self._code.of_model() if call.kind == "model" else self._code.of_tool(call.name)
-        edits = code.edits(earlier.made_by)
-        if earlier.kind == "read" and call.read_only and self._reads_again(call, earlier):
-            return any(not part.startswith(DATA) for part in edits)  # its result shows whether a variable matters
-        return bool(edits)
+        is_compared = earlier.kind == "read" and call.read_only and self._reads_again(call, earlier)
+        return is_edited(code, earlier.made_by, ignores_data=is_compared)
 
     def _effect(self, place: str, call: NewCall) -> Decision | None:
         progress = self._progress

@@ -464,9 +464,9 @@ GUARDS = (
     ),
     Guard(
         "tries: an edited read runs again",
-        "reuse/tries.py",
-        "edits = code.edits(earlier.made_by)",
-        "edits = []",
+        "reuse/call_code.py",
+        "for part in code.edits(recorded))",
+        "for part in ())",
         "live/book/test_tries.py::test_a_fixed_read_runs_again_and_only_the_request_after_it_is_paid_for[Agent]",
     ),
     Guard(

@@ -16,6 +16,7 @@ from support.pydantic_ai_agents import Shop
 
 from agentbook import AgentbookWarning, Durable, journaled, journaled_tools
 from agentbook.adapters import api
+from agentbook.durable.calls import provenance
 
 
 def respond(_, body):
@@ -135,6 +136,30 @@ def test_a_new_effect_after_a_changed_read_asks_even_after_a_crash_which_reads_n
     store.stock = 3
     assert store.cell("stock order?").startswith("0 ")
     assert (store.reads, store.orders, len(store.asked)) == (2, 0, 1)
+
+
+def update_python(monkeypatch):
+    monkeypatch.setattr(provenance, "_PYTHON", "z")
+    monkeypatch.setattr(provenance, "_walks", {})
+
+
+def test_a_cached_read_of_unknown_provenance_runs_again_once(store, notebook, monkeypatch):
+    store.cell("stock", cache=["stock"])
+    store.stock = 7
+    update_python(monkeypatch)
+    answers = [store.cell("stock", cache=["stock"]) for _ in range(2)]
+    monkeypatch.setattr(api, "in_interactive_cell", lambda: False)
+    answers.append(store.cell("stock", cache=["stock"]))
+    assert (answers, store.reads, len(store.provider.asked)) == (["7", "7", "7"], 2, 3)
+
+
+@pytest.mark.parametrize("crash_at", ["order", None], ids=["after a crash", "after an effect"])
+def test_a_read_of_unknown_provenance_is_kept(store, notebook, monkeypatch, crash_at):
+    store.cell("stock order", crash_at=crash_at, cache=["stock"])
+    store.stock = 7
+    update_python(monkeypatch)
+    assert store.cell("stock order", cache=["stock"]) == "5 ordered"
+    assert (store.reads, store.orders, store.asked) == (1, 1, [])
 
 
 def test_a_crash_before_a_read_leaves_the_block_finished(store, notebook):
