@@ -81,16 +81,12 @@ class SessionRecording:
         return is_recording() or is_replaying()
 
     @contextmanager
-    def call(self, describe: Callable[[], Mapping[str, object]]) -> Generator[RecordedCall]:
-        """Number a call among the equal ones of this execution. Without a final outcome, its number is reused.
-
-        Args:
-            describe: returns what identifies the call. It is asked again later, when a steer may have been added.
-        """
-        taken = self._numbers[codec.digest(self.serialized(describe()))]
+    def call(self, fields: Mapping[str, object]) -> Generator[RecordedCall]:
+        """Number a call among those of this execution with equal `fields`. Only a final outcome uses up a number."""
+        taken = self._numbers[codec.digest(self.serialized(fields))]
         number = next(number for number in itertools.count() if number not in taken)
         taken.add(number)
-        call = RecordedCall(self, describe, number)
+        call = RecordedCall(self, fields, number)
         try:
             yield call
         finally:
@@ -114,7 +110,7 @@ class SessionRecording:
         described: dict[str, object] = {"tool": call.name, "input": as_json(call.input), "id": call.id}
         if call.starts_from is not None and not call.policy.state:
             described["starts_from"] = call.starts_from
-        with self.call(described.copy) as recorded:
+        with self.call(described) as recorded:
             try:
                 result = await work(recorded.identity)
             except NotStarted:
@@ -144,15 +140,15 @@ class RecordedCall:
         is_final: True once it has an outcome that a retry or another poll will not replace.
     """
 
-    def __init__(self, recording: SessionRecording, describe: Callable[[], Mapping[str, object]], number: int) -> None:
+    def __init__(self, recording: SessionRecording, fields: Mapping[str, object], number: int) -> None:
         self.is_final = False
         self._recording = recording
-        self._describe = describe
+        self._fields = fields
         self._number = number
 
     @property
     def identity(self) -> BlockCall:
-        return BlockCall(self._recording.run, self._recording.serialized(self._describe()), self._number)
+        return BlockCall(self._recording.run, self._recording.serialized(self._fields), self._number)
 
     def recorded_outcome(self) -> dict[str, Any] | None:
         """Return what `add` has written, by its kind, or None if the provider may answer.
