@@ -277,10 +277,6 @@ class History:
         """Convert a record's sequence, which all runs of a book share, to its number within this run, from 1."""
         return bisect_right(self._seqs, seq)
 
-    def seq_of(self, number: int) -> int:
-        """Convert a record's number within this run to its sequence."""
-        return self._seqs[number - 1]
-
     def fill(self, record: Record) -> None:
         """Replace a record that was added earlier with `record`, a copy whose large values have been loaded."""
         self._requests.add(record)

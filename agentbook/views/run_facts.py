@@ -31,7 +31,6 @@ class RunFacts:
         listens: whether the run's code reads messages. An agent does; a workflow does not.
         in_cell: whether a cell or script drives the run, which then waits for answers without pausing.
         finished: whether the run is completed. A message reopens a finished `conversation`.
-        finishes: whether the run counts as finished after each answer.
         replaced: whether the run is a try that the next one has ended.
         taken_by: the other notebooks that the user has handed the run to, by the digest of their code.
     """
@@ -51,7 +50,6 @@ class RunFacts:
     conversation: bool = False
     stoppable: bool = False
     finished: bool = False
-    finishes: bool = False
     title: str = ""
     fork: Fork | None = None
     replaced: bool = False
@@ -74,7 +72,6 @@ def facts_of(run: RunSnapshot) -> RunFacts:
         conversation=run.conversation,
         stoppable=run.stoppable,
         finished=run.finished,
-        finishes=run.finishes,
         title=run.shown_title,
         fork=run.fork,
         replaced=run.replaced,

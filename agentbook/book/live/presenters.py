@@ -8,7 +8,6 @@ presenter does not know how its messages travel: through a widget, or over HTTP.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
@@ -28,8 +27,6 @@ from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.exchanges import exchange_of
 from agentbook.views.dashboard import Dashboard, RunQuery
 from agentbook.views.messages import Message, to_json
-
-log = logging.getLogger(__name__)
 
 LINES = 25
 _MORE = 100

@@ -48,10 +48,6 @@ class CallToUndo:
         return self.call.start_record if isinstance(self.call, NamedStep) else start_of(self.call)
 
     @property
-    def key(self) -> str:
-        return self.call.key
-
-    @property
     def subject(self) -> str:
         start = self.start
         return start.key if isinstance(start, ToolIntent) else start.name
@@ -85,18 +81,12 @@ class RollbackSummary:
             key. A sub-agent's calls are in its own journal.
         uncompensated: the completed calls that were not compensated.
         unknown: the calls whose outcome is unknown.
-        error: the error of the compensation that stopped the rollback.
     """
 
     cause: ErrorInfo | None = None
     undone: tuple[tuple[int, str], ...] = ()
     uncompensated: tuple[str, ...] = ()
     unknown: tuple[str, ...] = ()
-    error: ErrorInfo | None = None
-
-    @property
-    def compensated(self) -> tuple[str, ...]:
-        return tuple(subject for _, subject in self.undone)
 
     def renamed(self, name_of: Callable[[str], str]) -> RollbackSummary:
         """Return the summary with another name for each call."""
@@ -181,15 +171,12 @@ def summarize(records: Sequence[Record]) -> RollbackSummary:
                 made += plan_saga(facts, saga, lambda _: False)
     made = list({call.start.seq: call for call in made}.values())  # nested sagas share their calls
     undone = {call.start.seq: call.subject for call in made if call.status == "done" and call.child is None}
-    stopped = [record.error for record in facts.compensated.values() if record.error is not None]
     order = sorted((record.seq, of) for of, record in facts.compensated.items() if of in undone)
-    last_error = stopped[-1] if stopped else None
     return RollbackSummary(
         cause=next((failed.cause for failed in facts.failed.values()), None),
         undone=tuple((seq, undone[of]) for seq, of in order),
         uncompensated=tuple(call.subject for call in made if call.status == "uncompensated"),
         unknown=tuple(call.subject for call in made if call.status == "unknown"),
-        error=last_error,
     )
 
 

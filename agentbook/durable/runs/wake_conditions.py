@@ -129,9 +129,7 @@ def later(at: str, seconds: float) -> str:
     return timestamp(datetime.fromisoformat(at) + timedelta(seconds=seconds))
 
 
-def instant(
-    now: datetime, *, delay: float | timedelta | None = None, until: datetime | None = None, what: str = "a wait"
-) -> str | None:
+def instant(now: datetime, *, delay: float | timedelta | None = None, until: datetime | None = None) -> str | None:
     """Return the timestamp at which a wait ends, or None if it has passed or none was given.
 
     `delay` is in seconds. If `until` is also given, the earlier one applies.
@@ -143,13 +141,13 @@ def instant(
     if delay is not None:
         seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
         if not abs(seconds) <= LONGEST_SECONDS:
-            raise ConfigError(f"{what} of {seconds:,} s is longer than ten years: delay is in seconds")
+            raise ConfigError(f"a wait of {seconds:,} s is longer than ten years: delay is in seconds")
         ends.append(now + timedelta(seconds=seconds))
     if until is not None:
         if until.tzinfo is None:
-            raise ConfigError(f"{what} until {until} has no time zone. Use datetime.now(UTC) + …, or add tzinfo=.")
+            raise ConfigError(f"a wait until {until} has no time zone. Use datetime.now(UTC) + …, or add tzinfo=.")
         if until - now > LONGEST_WAIT:
-            raise ConfigError(f"{what} until {until} is longer than ten years")
+            raise ConfigError(f"a wait until {until} is longer than ten years")
         ends.append(until)
     end = min(ends, default=None)
     if end is None or end <= now:

@@ -300,7 +300,8 @@ def test_summary_lists_the_compensations_in_order(story):
     story.add(SagaCompensated(of=hotel.seq))
     story.add(SagaCompensated(of=flight.seq))
     told = saga_compensation.summarize(story.records)
-    assert (told.cause, told.compensated) == (ERROR, (hotel.key, flight.key))
+    compensated = tuple(subject for _, subject in told.undone)
+    assert (told.cause, compensated) == (ERROR, (hotel.key, flight.key))
     assert (told.uncompensated, told.unknown) == ((mail.key,), ())
 
 
@@ -312,7 +313,8 @@ def test_a_summary_of_sagas_in_a_run_names_their_steps(story):
     story.add(SagaFailed(cause=ERROR, saga="trip"))
     story.add(SagaCompensated(of=a.seq))
     told = saga_compensation.summarize(story.records)
-    assert (told.cause, told.compensated, told.uncompensated, told.unknown) == (ERROR, ("a",), ("b",), ("c",))
+    compensated = tuple(subject for _, subject in told.undone)
+    assert (told.cause, compensated, told.uncompensated, told.unknown) == (ERROR, ("a",), ("b",), ("c",))
 
 
 def test_unknown_call_of_an_earlier_turn_is_kept_and_can_be_resolved(story):
