@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from agentbook.base import tracing
 from agentbook.base.errors import JournalError
-from agentbook.durable.calls.tool_call_types import CallProgress
+from agentbook.durable.calls.tool_call_types import How
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.records import StepSkipped
 
@@ -97,14 +99,14 @@ class CallCounts:
         self.latest = 0
         self.skipped: tuple[StepSkipped, ...] = ()
 
-    def report(self, progress: CallProgress) -> None:
+    def report(self, position: int, name: str, how: How | Literal["started"]) -> None:
         """Count the start or end of a positional call."""
-        self.latest = progress.position
-        if progress.how in ("ran", "re-ran"):
+        self.latest = position
+        if how in ("ran", "re-ran"):
             self.ran += 1
-        elif progress.how != "started":
-            self.replayed += progress.how in ("replayed", "reused")
-            tracing.answered(progress.how, {"agentbook.position": progress.position, "agentbook.call": progress.name})
+        elif how != "started":
+            self.replayed += how in ("replayed", "reused")
+            tracing.answered(how, {"agentbook.position": position, "agentbook.call": name})
 
     def step_ran(self) -> None:
         self.ran += 1

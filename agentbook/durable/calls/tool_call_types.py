@@ -364,15 +364,6 @@ def plain_binding(writer: Writer, key: str, start: Record | None) -> Binding:
     )
 
 
-class CallProgress(NamedTuple):
-    """The start or end of the call at a position, for observers."""
-
-    position: int
-    kind: Literal["model", "tool"]
-    name: str
-    how: How | Literal["started"]
-
-
 @dataclass(frozen=True, slots=True)
 class ToolOutcome:
     """The outcome of a tool call. Exactly one of `output`, `error` and `interrupted` applies.

@@ -22,7 +22,6 @@ from agentbook.durable.calls import gate
 from agentbook.durable.calls.call_path import ms_since
 from agentbook.durable.calls.call_previews import RequestPreview
 from agentbook.durable.calls.journal_port import JournalPort
-from agentbook.durable.calls.tool_call_types import CallProgress
 from agentbook.durable.journal import replay_by_position
 from agentbook.durable.journal.checkpoints import copied
 from agentbook.durable.journal.model_requests import RequestPart, digest_of, parts_of
@@ -69,7 +68,7 @@ class ModelCalls:
         past = replay_by_position.decide_model_call(self._writer.fold, self._writer.place.attempt, position)
         if isinstance(past, replay_by_position.Recorded):
             assert isinstance(past.record, ModelResponse)
-            counts.report(CallProgress(position, "model", past.record.model, "replayed"))
+            counts.report(position, past.record.model, "replayed")
             return cast("Response", codec.decode(copied(past.record.response)))
         if isinstance(past, replay_by_position.FailedBefore):
             self._positions.seek(position)
@@ -81,7 +80,7 @@ class ModelCalls:
         except BaseException:
             self._positions.seek(position)
             raise
-        counts.report(CallProgress(position, "model", name, "started"))
+        counts.report(position, name, "started")
         if use is None:
             response = await self._execute_request(new, partial(self._send_in_slot, new, request), usage)
         else:
@@ -94,7 +93,7 @@ class ModelCalls:
         # be replayed, because the model would answer differently the next time.
         record = await self._writer.append(draft(ModelResponse, response), what=f"the response of {name}")
         failpoint("after_model", record.iteration, name)
-        counts.report(CallProgress(position, "model", name, "ran"))
+        counts.report(position, name, "ran")
         # Return the stored form and not the original object, so that the first execution and a replay see equal values.
         return cast("Response", codec.decode(copied(record.response)))
 
