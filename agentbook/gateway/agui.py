@@ -39,6 +39,7 @@ from agentbook.gateway.problems import Refused, for_end_user, problem_of
 from agentbook.gateway.streams import Chunks, EventStream
 from agentbook.gateway.tokens import Grant, Right
 from agentbook.models.messages import Image
+from agentbook.models.plain_values import as_text
 from agentbook.views.events import StreamEvent
 
 router = APIRouter(route_class=bodies.JsonRoute)
@@ -425,11 +426,11 @@ class _Chat:
         call = f"{self._prefix}{key.partition('.')[2]}:{event.attempt}"
         match event.kind:
             case "token" if self._speaker in (None, event.name):
-                yield from self._preview(event.name, _text(value))
+                yield from self._preview(event.name, as_text(value))
             case "model_ended":
                 yield from self._reply(value)
             case "stopped":
-                yield from self._settle(self._next_reply, _text(value))
+                yield from self._settle(self._next_reply, as_text(value))
                 if value:
                     self._replies += 1
                 self.stopped = True
@@ -478,7 +479,7 @@ class _Chat:
                 else:
                     del self.call_ids[item.subject]
         if state.output is not None and state.output != self._last_text:
-            yield from self._settle(f"{self._prefix}output:{self._replies}", _text(state.output))
+            yield from self._settle(f"{self._prefix}output:{self._replies}", as_text(state.output))
 
     @property
     def _next_reply(self) -> str:
@@ -497,8 +498,8 @@ class _Chat:
             return
         id_ = self._prefix + name
         if sent_as not in self._messages and id_ not in self._messages:
-            self._messages[id_] = ui.UserMessage(id=id_, content=_text(content))
-            yield from _whole(id_, "user", _text(content))
+            self._messages[id_] = ui.UserMessage(id=id_, content=as_text(content))
+            yield from _whole(id_, "user", as_text(content))
 
     def _preview(self, speaker: str, text: str) -> _Events:
         id_ = self._next_reply
@@ -569,8 +570,4 @@ def _result_text(event: StreamEvent, value: JsonValue) -> str:
     if event.error:
         failure = "was not approved" if event.error.startswith("Denied:") else "failed"
         return f"The call {failure}. Reference: {event.key}"
-    return _text(value)
-
-
-def _text(value: object) -> str:
-    return value if isinstance(value, str) else to_json(value).decode()
+    return as_text(value)
