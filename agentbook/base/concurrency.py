@@ -1,9 +1,11 @@
-"""Bounded concurrency for asyncio."""
+"""Bounded concurrency for asyncio, and threads for calls that may block for long."""
 
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Awaitable, Callable, Collection
+from concurrent.futures import Future
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -23,3 +25,18 @@ async def for_each(items: Collection[T], limit: int, action: Callable[[T], Await
     finally:
         for task in tasks:
             task.cancel()
+
+
+def start_thread(function: Callable[..., T], *args: object) -> Future[T]:
+    """Call a function in a new daemon thread. A pool would run out of threads, and Python's exit would wait for it."""
+    future: Future[T] = Future()
+    future.set_running_or_notify_cancel()
+
+    def work() -> None:
+        try:
+            future.set_result(function(*args))
+        except BaseException as error:  # noqa: BLE001 - raised where the future is awaited
+            future.set_exception(error)
+
+    threading.Thread(target=work, name="agentbook-call", daemon=True).start()
+    return future

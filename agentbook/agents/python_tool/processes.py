@@ -14,7 +14,6 @@ import sys
 import tempfile
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 from typing import IO, NamedTuple, TypeVar
@@ -25,6 +24,7 @@ from agentbook.agents.python_tool import guard, pickling
 from agentbook.agents.python_tool.messages import ClassWanted, Definition, Phase, Ready, Reply, Request, receive, send
 from agentbook.base import system
 from agentbook.base.codec.class_names import known_class
+from agentbook.base.concurrency import start_thread
 from agentbook.base.errors import JournalError
 from agentbook.base.fork_server import Forked, ForkServer, Program, send_json
 from agentbook.base.state.values import Objects, Packed, StoredValue, Values, digest_of, parts_of
@@ -286,15 +286,4 @@ def _checked(stored: StoredValue, objects: Objects) -> Packed:
 
 
 def in_thread(function: Callable[..., T], *args: object) -> asyncio.Future[T]:
-    """Call a function in a new daemon thread. The loop's executor has few threads, and Python's exit waits for them."""
-    future: Future[T] = Future()
-    future.set_running_or_notify_cancel()
-
-    def work() -> None:
-        try:
-            future.set_result(function(*args))
-        except BaseException as error:  # noqa: BLE001 - the caller gets it
-            future.set_exception(error)
-
-    threading.Thread(target=work, name="agentbook-python", daemon=True).start()
-    return asyncio.wrap_future(future)
+    return asyncio.wrap_future(start_thread(function, *args))
