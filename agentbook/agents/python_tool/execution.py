@@ -11,9 +11,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import PurePath
 
-from agentbook.agents.python_tool.kernels import Kernels
-from agentbook.agents.python_tool.messages import Manifest, Reply, Request
-from agentbook.agents.python_tool.processes import Process, in_thread
+from agentbook.agents.python_tool.kernel_pool import KernelPool
+from agentbook.agents.python_tool.messages import CodeRequest, Manifest, Reply
+from agentbook.agents.python_tool.processes import KernelProcess, in_thread
 from agentbook.base import codec
 from agentbook.base.errors import ToolError, UsageError
 from agentbook.base.notices import UNCHANGED, restart_notice, with_remarks
@@ -116,7 +116,7 @@ class _Call:
 
     async def outcome(self) -> _Outcome:
         writer = self._scope.writer
-        kernels = Kernels.of(writer.connection)
+        kernels = KernelPool.of(writer.connection)
         async with kernels.lend(writer.place.run, self._before.history, writer.redactor) as kernel:
             is_restored = kernel.values is None and bool(self._before.history)
             outcome = _Outcome(gone=self._gone(is_restored=is_restored))
@@ -138,7 +138,7 @@ class _Call:
         knows = not before.told or any(f"{self._agent}~".startswith(f"{agent}~") for agent in before.told)
         return None if knows else before.gone
 
-    async def _converse(self, kernel: Process, outcome: _Outcome, *, is_restored: bool) -> None:
+    async def _converse(self, kernel: KernelProcess, outcome: _Outcome, *, is_restored: bool) -> None:
         try:
             async with asyncio.timeout(_TRANSFER_SECONDS):
                 await in_thread(lambda: kernel.begin(self._request(kernel), self._scope.objects))
@@ -175,7 +175,7 @@ class _Call:
         objects = self._scope.objects
         return {digest: objects[digest] for digest in (stored.sha256, *parts_of(stored, objects[stored.sha256]))}
 
-    def _request(self, kernel: Process) -> Request:
+    def _request(self, kernel: KernelProcess) -> CodeRequest:
         values = self._scope.values
         objects = self._scope.objects
         held = kernel.values or {}
@@ -188,7 +188,7 @@ class _Call:
             to_load.add(folders.LINKS)
         sent = {digest for name in to_load for digest in self._objects_of(values[name])}
         has_same_modules = self._before.sources == _digest_of_modules(self._before.modules, values)
-        return Request(
+        return CodeRequest(
             code=self._code,
             environment=self._environment,
             values=values,
@@ -245,7 +245,7 @@ def _for_the_user(printed: str, reply: Reply, notes: list[str]) -> str:
     return text
 
 
-async def _watch(kernel: Process, seconds: float | None) -> None:
+async def _watch(kernel: KernelProcess, seconds: float | None) -> None:
     """Wait until the code has finished, unless it takes too long or exceeds a limit. Preview its prints."""
     deadline = time.monotonic() + (seconds or math.inf)
     finished = in_thread(kernel.wait)

@@ -19,7 +19,7 @@ import psutil
 
 from agentbook.base import system
 
-KERNEL = f"{__package__}.kernel"
+KERNEL = f"{__package__}.kernel_main"
 OPTIONS = "-Pu"
 
 _POLL_SECONDS = 0.2

@@ -1,6 +1,6 @@
 """What the worker and a kernel say to each other. A message is JSON, followed by raw objects.
 
-    kernel: Ready, once        worker: Request        kernel: ClassWanted*, Phase("started"), Phase("finished"), Reply
+    kernel: Ready, once        worker: CodeRequest    kernel: ClassWanted*, Phase("started"), Phase("finished"), Reply
 
 The worker answers each `ClassWanted` with `Definition`. The model's code can write to the pipe, so the worker validates
 what it reads, and nothing in it is a pickle that the worker loads.
@@ -49,7 +49,7 @@ class Ready(BaseModel):
     pid: int
 
 
-class Request(BaseModel):
+class CodeRequest(BaseModel):
     """Code to execute. Its objects are those of the values `to_load`.
 
     Attributes:
@@ -115,7 +115,7 @@ class Reply(BaseModel):
     manifest: Manifest | None = None
 
 
-Message = Ready | Request | ClassWanted | Definition | Phase | Reply
+Message = Ready | CodeRequest | ClassWanted | Definition | Phase | Reply
 
 _MESSAGE: TypeAdapter[Message] = TypeAdapter(Annotated[Message, Field(discriminator="type")])
 

@@ -180,7 +180,7 @@ def pickle_class(cls: type) -> bytes:
 
 
 @dataclass(frozen=True)
-class Fingerprint:
+class ValueFingerprint:
     """Tells whether an object has changed within one process. The flag is that of `Pickler`."""
 
     digest: bytes
@@ -211,9 +211,9 @@ class _FingerprintPickler(Pickler):
         return super().reducer_override(obj)
 
 
-def fingerprint(value: object) -> Fingerprint:
+def fingerprint(value: object) -> ValueFingerprint:
     """Hash a value without copying its buffers. Raises whatever pickling it raises."""
     file = _Hash()
     pickler = _FingerprintPickler(file, protocol=5, buffer_callback=lambda buffer: file.write(buffer.raw()))
     pickler.dump(value)
-    return Fingerprint(file.sha256.digest(), pickler.has_own_classes, pickler.cells)
+    return ValueFingerprint(file.sha256.digest(), pickler.has_own_classes, pickler.cells)

@@ -21,7 +21,16 @@ from typing import IO, NamedTuple, TypeVar
 import psutil
 
 from agentbook.agents.python_tool import guard, pickling
-from agentbook.agents.python_tool.messages import ClassWanted, Definition, Phase, Ready, Reply, Request, receive, send
+from agentbook.agents.python_tool.messages import (
+    ClassWanted,
+    CodeRequest,
+    Definition,
+    Phase,
+    Ready,
+    Reply,
+    receive,
+    send,
+)
 from agentbook.base import system
 from agentbook.base.codec.class_names import known_class
 from agentbook.base.concurrency import start_thread
@@ -75,14 +84,14 @@ class Launcher:
     def __init__(self) -> None:
         self._server: ForkServer | None = None
 
-    def new_kernel(self, redactor: Redactor) -> Process:
+    def new_kernel(self, redactor: Redactor) -> KernelProcess:
         """Return a kernel whose process has not started yet."""
         inherited = Inheritance.now(redactor)
         if not system.FORKS:
-            return Process(inherited, partial(_spawn, inherited))
+            return KernelProcess(inherited, partial(_spawn, inherited))
         if self._server is None:
             self._server = ForkServer([guard.__name__, guard.KERNEL], [guard.OPTIONS], inherited.environment)
-        return Process(inherited, partial(_fork, self._server, inherited))
+        return KernelProcess(inherited, partial(_fork, self._server, inherited))
 
     def close(self) -> None:
         if self._server is not None:
@@ -101,7 +110,7 @@ def _fork(server: ForkServer, inherited: Inheritance, arguments: list[object], s
     return child
 
 
-class Process:
+class KernelProcess:
     """A kernel and its guard. Its methods block, and raise `EOFError` or `OSError` if it has ended.
 
     Attributes:
@@ -165,7 +174,7 @@ class Process:
             os.close(theirs)
         self._replies = os.fdopen(ours, "rb")
 
-    def begin(self, request: Request, objects: Objects) -> None:
+    def begin(self, request: CodeRequest, objects: Objects) -> None:
         """Send code, and return once the kernel has loaded the values and has started the code."""
         requests, replies = self.start()
         send(requests, request, [objects[digest] for digest in request.sent])

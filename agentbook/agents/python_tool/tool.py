@@ -175,9 +175,11 @@ class PythonTool(Tool[..., object]):
         connection = writer.connection
         if type(connection) is not Connection:
             return  # a check or a dry run has a scratch book, and executes no code of the model's
-        from agentbook.agents.python_tool.kernels import Kernels
+        from agentbook.agents.python_tool.kernel_pool import KernelPool
 
-        connection.loop.call_soon_threadsafe(lambda: Kernels.of(connection).warm_up(writer.place.run, writer.redactor))
+        connection.loop.call_soon_threadsafe(
+            lambda: KernelPool.of(connection).warm_up(writer.place.run, writer.redactor)
+        )
 
     @property
     def is_plain_function(self) -> bool:

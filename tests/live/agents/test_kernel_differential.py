@@ -13,7 +13,7 @@ from support.deadlines import DEADLINE
 from support.notebook_cells import SETUP, generate, in_ipython, is_volatile
 
 from agentbook import Agent, ToolCall, python_tool
-from agentbook.agents.python_tool import kernels
+from agentbook.agents.python_tool import kernel_pool
 from agentbook.base.notices import RESTARTED
 
 pytestmark = pytest.mark.posix
@@ -67,7 +67,7 @@ def assert_equal_or_told(cells, found, expected, restart):
 @pytest.mark.parametrize(("seed", "count"), [(0, 2), *(tiers.slow(seed, 8) for seed in range(1, 1 + tiers.times(10)))])
 def test_cells_behave_as_in_ipython_or_the_restart_is_announced(new_book, monkeypatch, tmp_path, seed, count):
     """Each call meets one of the events. Four consecutive seeds try every event at every call."""
-    monkeypatch.setattr(kernels, "MOST_KERNELS", 1)
+    monkeypatch.setattr(kernel_pool, "MOST_KERNELS", 1)
     pid = tmp_path / "pid"
     cells = [f"{SETUP}\nopen({str(pid)!r}, 'w').write(str(os.getpid()));", *generate(seed, count)]
     print(json.dumps(cells, indent=1))
@@ -138,7 +138,7 @@ print(json.dumps([found, os.getpid(), random.random(), np.random.rand()]))
 @pytest.mark.rule("runs-share-no-kernel")
 @pytest.mark.parametrize("rows", [3, tiers.slow(50)])
 def test_no_row_of_a_batch_finds_what_another_has_left(new_book, monkeypatch, rows):
-    monkeypatch.setattr(kernels, "MOST_KERNELS", rows // 3)
+    monkeypatch.setattr(kernel_pool, "MOST_KERNELS", rows // 3)
 
     async def model(request):
         if request.replies:

@@ -15,7 +15,7 @@ from support.processes import alive, environment, python, wait_until
 
 import agentbook
 from agentbook import Agent, ConfigError, RecordedModel, ScriptedModel, ToolCall, python_tool, sub_agent, tool
-from agentbook.agents.python_tool import kernels, processes
+from agentbook.agents.python_tool import kernel_pool, processes
 from agentbook.base import system
 from agentbook.base.notices import RESTARTED, restart_notice
 from agentbook.views.listings import remark_of
@@ -397,7 +397,7 @@ def chat(book, code=PID, **options):
 
 @pytest.fixture
 def frequent_reviews(monkeypatch):
-    monkeypatch.setattr(kernels, "_REVIEW_SECONDS", 0.05)
+    monkeypatch.setattr(kernel_pool, "_REVIEW_SECONDS", 0.05)
 
 
 @pytest.mark.usefixtures("frequent_reviews")
@@ -414,7 +414,7 @@ def test_a_kernel_ends_with_its_run_or_when_it_is_idle_but_not_during_an_approva
 
     asking.follow_up("again")
     [question] = asking.pending(DEADLINE)
-    monkeypatch.setattr(kernels, "IDLE_SECONDS", 0.5)
+    monkeypatch.setattr(kernel_pool, "IDLE_SECONDS", 0.5)
     wait_until(lambda: not alive(of_idle))
     idle.follow_up("again")
     restarted, notice = idle.wait(DEADLINE).splitlines()
@@ -426,7 +426,7 @@ def test_a_kernel_ends_with_its_run_or_when_it_is_idle_but_not_during_an_approva
 
 @pytest.mark.parametrize(("limit", "value"), [("MOST_KERNELS", 2), ("IDLE_BYTES", 700 * 2**20)])
 def test_the_longest_idle_kernel_ends_at_a_limit(new_book, monkeypatch, limit, value):
-    monkeypatch.setattr(kernels, limit, value)
+    monkeypatch.setattr(kernel_pool, limit, value)
     book = new_book()
     code = f"__import__('sys').ballast = b'x' * 240 * 2**20\n{PID}"
     oldest, *others = (chat(book, code)[1] for _ in range(3))

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import IO, Any, NoReturn
 
 from agentbook.agents.python_tool import displays, pickling
-from agentbook.agents.python_tool.messages import ClassWanted, Manifest, Phase, Ready, Reply, Request, receive, send
+from agentbook.agents.python_tool.messages import ClassWanted, CodeRequest, Manifest, Phase, Ready, Reply, receive, send
 from agentbook.agents.python_tool.shell import RunFiles, Shell
 from agentbook.base.codec import class_names
 from agentbook.base.codec.scalars import escape_surrogates
@@ -74,12 +74,13 @@ class Kernel:
         sys.meta_path.append(self._modules)
         self._environment: dict[str, str] = {}
         self._stored: dict[str, StoredValue] = {}
-        self._fingerprints: dict[str, pickling.Fingerprint | None] = {}  # of the variables that are stored and loaded
+        # Of the variables that are stored and loaded.
+        self._fingerprints: dict[str, pickling.ValueFingerprint | None] = {}
         self._too_large: set[str] = set()
 
     def serve(self) -> None:
         request, objects = receive(self._requests)
-        assert isinstance(request, Request)
+        assert isinstance(request, CodeRequest)
         reply = Reply()
         try:
             self._load(request, dict(zip(request.sent, objects, strict=True)), reply)
@@ -100,7 +101,7 @@ class Kernel:
         new = {digest: data for value in packed.values() for digest, data in value.objects.items()}
         send(self._replies, reply, new.values())
 
-    def _load(self, request: Request, objects: Objects, reply: Reply) -> None:
+    def _load(self, request: CodeRequest, objects: Objects, reply: Reply) -> None:
         """Take over the variables and files that differ from this kernel's."""
         for name in self._environment.keys() - request.environment.keys():  # a sub-agent's tool has named it
             os.environ.pop(name, None)
@@ -228,7 +229,7 @@ class Kernel:
                 yield name, path
 
     def _variable_if_changed(
-        self, name: str, value: object, before: pickling.Fingerprint | None, known: Collection[str]
+        self, name: str, value: object, before: pickling.ValueFingerprint | None, known: Collection[str]
     ) -> dict[str, Packed]:
         if name in self._too_large:
             pack(name, value, pickling.Pickler, known)  # this fails at the limit, while a fingerprint reads everything
@@ -264,7 +265,7 @@ def _is_valid(name: str) -> bool:
     return True
 
 
-def _fingerprint(value: object) -> pickling.Fingerprint | None:
+def _fingerprint(value: object) -> pickling.ValueFingerprint | None:
     try:
         return pickling.fingerprint(value)
     except Exception:  # noqa: BLE001 - a value's own code runs. It then counts as changed

@@ -1,4 +1,4 @@
-"""`Kernels`: which kernel serves a call, and when a kernel ends."""
+"""`KernelPool`: which kernel serves a call, and when a kernel ends."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator
 from contextvars import Context
 from weakref import WeakKeyDictionary
 
-from agentbook.agents.python_tool.processes import Inheritance, Launcher, Process, in_thread
+from agentbook.agents.python_tool.processes import Inheritance, KernelProcess, Launcher, in_thread
 from agentbook.base import system
 from agentbook.base.errors import AgentbookError, JournalUnavailable
 from agentbook.base.ids import root_of
@@ -31,7 +31,7 @@ IDLE_SECONDS = 1800.0
 _REVIEW_SECONDS = 2.0
 
 
-class Kernels:
+class KernelPool:
     """The kernels of one book in this process. Use it on the loop of its connection.
 
     A kernel serves one root run. The exception is a *spare* one, which has not executed any code and has no run yet.
@@ -40,15 +40,15 @@ class Kernels:
     def __init__(self) -> None:
         self._launcher = Launcher()
         self._slots = asyncio.Semaphore(MOST_KERNELS)
-        self._busy: set[Process] = set()
-        self._idle: dict[Process, float] = {}  # since when, and in the order of their last use
-        self._ending: set[Process] = set()
+        self._busy: set[KernelProcess] = set()
+        self._idle: dict[KernelProcess, float] = {}  # since when, and in the order of their last use
+        self._ending: set[KernelProcess] = set()
         self._reviews: asyncio.Task[None] | None = None
         self._is_closed = False
         self._pid = os.getpid()
 
     @classmethod
-    def of(cls, connection: Connection) -> Kernels:
+    def of(cls, connection: Connection) -> KernelPool:
         if connection not in _of_connection:
             kernels = _of_connection[connection] = cls()
             kernels._reviews = asyncio.create_task(kernels._review(connection), name="kernels", context=Context())
@@ -67,10 +67,10 @@ class Kernels:
         in_thread(spare.start).add_done_callback(lambda started: started.exception())
 
     @contextlib.asynccontextmanager
-    async def lend(self, run: str, history: str, redactor: Redactor) -> AsyncGenerator[Process]:
+    async def lend(self, run: str, history: str, redactor: Redactor) -> AsyncGenerator[KernelProcess]:
         """Yield the kernel that has executed a run's code so far, or else an unused one.
 
-        Afterwards it ends, unless the block has set its new `Process.history`.
+        Afterwards it ends, unless the block has set its new `KernelProcess.history`.
         """
         async with self._slots:
             self.check_open()
@@ -89,7 +89,7 @@ class Kernels:
                 else:
                     await self._end(kernel)
 
-    def _take(self, run: str, history: str, redactor: Redactor) -> Process:
+    def _take(self, run: str, history: str, redactor: Redactor) -> KernelProcess:
         # A sub-agent continues with its parent's kernel, and the parent with that of the sub-agent.
         equal = [kernel for kernel in self._idle if kernel.history == history and root_of(kernel.run) == root_of(run)]
         spare = [kernel for kernel in self._idle if not kernel.run and kernel.inherited == Inheritance.now(redactor)]
@@ -111,7 +111,7 @@ class Kernels:
                 used -= kernel.last_memory
                 self._end(kernel)
 
-    def _end(self, kernel: Process) -> asyncio.Future[None]:
+    def _end(self, kernel: KernelProcess) -> asyncio.Future[None]:
         """End a kernel, whether or not the result is awaited."""
 
         def end() -> None:
@@ -131,7 +131,7 @@ class Kernels:
                     await self._review_one(kernel, connection)
             self._make_room()
 
-    async def _review_one(self, kernel: Process, connection: Connection) -> None:
+    async def _review_one(self, kernel: KernelProcess, connection: Connection) -> None:
         run = kernel.run
         current = await storage.load(connection, root_of(run)) if run else None
         if kernel not in self._idle or kernel.run != run:
@@ -165,7 +165,7 @@ class Kernels:
         self._launcher.close()
 
 
-_of_connection: WeakKeyDictionary[Connection, Kernels] = WeakKeyDictionary()
+_of_connection: WeakKeyDictionary[Connection, KernelPool] = WeakKeyDictionary()
 
 
 @atexit.register
