@@ -69,7 +69,7 @@ class ContextStore:
     assigned: Callable[[], Collection[object]] | None = None
 
 
-class Change(TypedDict):
+class RecordedChange(TypedDict):
     """One changed entry or attribute, as it is recorded.
 
     Attributes:
@@ -218,12 +218,12 @@ class ContextChanges:
         self._recorded = recorded
         self._execution = uuid.uuid4().hex[:8]
         self._numbers = itertools.count(1)
-        self._history: dict[str | None, list[Change]] = {self._execution: []}
+        self._history: dict[str | None, list[RecordedChange]] = {self._execution: []}
         self._lock = threading.Lock()
 
-    def since(self, before: ContextSnapshot) -> list[Change]:
+    def since(self, before: ContextSnapshot) -> list[RecordedChange]:
         """Return what has changed since a snapshot, to be stored with the call's result."""
-        changes: list[Change] = []
+        changes: list[RecordedChange] = []
         room = _MAX_BYTES
         with self._lock:
             after = ContextSnapshot(before.roots)
@@ -234,7 +234,9 @@ class ContextChanges:
             self._history[self._execution] += changes
         return changes
 
-    def _change(self, path: Path, before: ContextSnapshot, after: ContextSnapshot, number: int, room: int) -> Change:
+    def _change(
+        self, path: Path, before: ContextSnapshot, after: ContextSnapshot, number: int, room: int
+    ) -> RecordedChange:
         where = self._redactor.text(before.describe(path))
         new = after.at(path)
         if _is_table(new) and new.size > _MAX_STORED_CELLS:

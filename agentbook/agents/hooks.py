@@ -22,7 +22,7 @@ from agentbook.base.ids import text_token
 from agentbook.base.notices import notify
 from agentbook.durable.calls.named.step_functions import call
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.consumer import Consumer, Source, nap
+from agentbook.durable.runs.consumer import Consumer, ConsumerSource, nap
 from agentbook.durable.runs.liveness import needs_caller
 from agentbook.durable.runs.pending import ASKING, Waiting, waiting_in, waits_unannounced
 from agentbook.durable.runs.snapshots import RunSnapshot
@@ -160,7 +160,7 @@ class HookRunner:
 
     async def _serve(self) -> None:
         connection = self._connection
-        source = Source(RUNS, f"hook-{self._name}", connection.names.run("*"), -1)
+        source = ConsumerSource(RUNS, f"hook-{self._name}", connection.names.run("*"), -1)
         while not self._stopping.is_set():
             try:
                 consumer = Consumer(connection, source, connection.settings.ack_wait, self._process, self._stopping)

@@ -26,7 +26,7 @@ _NUMBER = struct.Struct("i")
 _MAIN = f"import os, sys; sys.path[:] = sys.argv[2].split(os.pathsep); from {__name__} import main; main()"
 
 
-class Program(NamedTuple):
+class ChildProgram(NamedTuple):
     """What a child executes: ``main(*arguments)`` of a module. Send it first, with `send_json`."""
 
     module: str
@@ -105,7 +105,7 @@ class ForkServer:
         self._lock = threading.Lock()
 
     def fork(self, *, stdout: int, stderr: int) -> Forked:
-        """Return a child that waits for its `Program`. Raises `OSError` if the server has failed."""
+        """Return a child that waits for its `ChildProgram`. Raises `OSError` if the server has failed."""
         stdin_read, stdin_write = os.pipe()
         status, status_write = os.pipe()
         with contextlib.ExitStack() as unless_forked:
@@ -218,8 +218,8 @@ def _init_child(descriptors: list[int]) -> None:
 
 
 def run_program() -> None:
-    """Read a `Program` from standard input, and execute it. A process that was not forked can do that too."""
-    program = Program(*json.loads(sys.stdin.readline()))
+    """Read a `ChildProgram` from standard input, and execute it. A process that was not forked can do that too."""
+    program = ChildProgram(*json.loads(sys.stdin.readline()))
     os.environ.clear()
     os.environ.update(program.environment)
     os.chdir(program.folder)

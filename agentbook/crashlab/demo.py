@@ -44,7 +44,7 @@ Report = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Effect:
+class DemoEffect:
     """One entry in the effects file: the start of a model request or tool call.
 
     Attributes:
@@ -73,10 +73,10 @@ def note(kind: Literal["model", "tool"], name: str, key: str) -> None:
         os.fsync(file.fileno())
 
 
-def effects(path: Path) -> Iterator[Effect]:
+def effects(path: Path) -> Iterator[DemoEffect]:
     if path.exists():
         for line in path.read_text("utf-8").splitlines():
-            yield Effect(**json.loads(line))
+            yield DemoEffect(**json.loads(line))
 
 
 @tool(replay="safe")
@@ -153,7 +153,7 @@ class Outcome:
 
     answer: object
     timeline: Timeline
-    effects: list[Effect]
+    effects: list[DemoEffect]
     guarantees: list[Guarantee]
 
     @property
@@ -214,7 +214,9 @@ def _wait_for_exit(child: HolderProcess, book: Book, at: str) -> int:
     raise AgentbookError(f"The demo failed: the run never reached failpoint {at}, so no process was killed.")
 
 
-def _check_guarantees(done: Sequence[Effect], report: CheckReport, at_crash: list[Record] | None) -> list[Guarantee]:
+def _check_guarantees(
+    done: Sequence[DemoEffect], report: CheckReport, at_crash: list[Record] | None
+) -> list[Guarantee]:
     refunds = sum(effect.name == "refund" for effect in done)
     once = Guarantee("the refund was started once", refunds == 1, plural(refunds, "start"))
     audited = f"{report.records} records, {len(report.violations)} violations"

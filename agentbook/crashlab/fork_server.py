@@ -14,7 +14,7 @@ import threading
 from pathlib import Path
 
 from agentbook.base import system
-from agentbook.base.fork_server import Forked, ForkServer, Program, send_json
+from agentbook.base.fork_server import ChildProgram, Forked, ForkServer, send_json
 
 __all__ = ["Forked", "fork", "preload", "send_json"]
 
@@ -46,7 +46,7 @@ def fork(environment: dict[str, str], main: str = _CHILD) -> Forked | subprocess
     else:
         python, variables = system.interpreter({**environment, "PYTHONPATH": os.pathsep.join(sys.path)})
         process = system.start_child([python, "-c", _SPAWNED], stdin=subprocess.PIPE, env=variables)
-    send_json(process, Program(main, [], environment, str(Path.cwd()), sys.path))
+    send_json(process, ChildProgram(main, [], environment, str(Path.cwd()), sys.path))
     return process
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from agentbook.base.notices import echo
 from agentbook.book import Book, Run, tries
-from agentbook.book.checking import Verdict, check
+from agentbook.book.checking import CheckResult, check
 from agentbook.book.runtime.loop_thread import interruptible
 from agentbook.book.runtime.notebook_origin import acting_for
 from agentbook.book.starting import Starter, check_try
@@ -20,7 +20,7 @@ from agentbook.notebook.laboratory import check_tool, laboratory
 
 
 @dataclass(frozen=True, slots=True)
-class Opening:
+class FirstMessage:
     """The first message of a conversation, and the ``%%turn`` cell that has sent it."""
 
     content: object
@@ -40,7 +40,7 @@ class CellAgent:
     book: Book
     code: CurrentCode
     fault: Fault | None = None
-    verdict: Verdict = field(default_factory=Verdict)
+    verdict: CheckResult = field(default_factory=CheckResult)
 
     def why_outdated(self, run: RunSnapshot, message: Message) -> list[str]:
         """Return why a message needs a new try. If the run first resumes with an edit, say so."""
@@ -62,14 +62,14 @@ class CellAgent:
         code = replace(self.code, why_no_check="the cell has --keep")
         self.verdict = self.book.core.service.call(check, self.book.core, run, code, message)
 
-    def first_try(self, run_id: str, opening: Opening) -> Run:
+    def first_try(self, run_id: str, opening: FirstMessage) -> Run:
         return self._start(run_id, opening, self.code.first_try())
 
     def next_try(
         self,
         run: RunSnapshot,
         changes: Sequence[str],
-        opening: Opening,
+        opening: FirstMessage,
         message: Message | None = None,
         *,
         run_id: str | None = None,
@@ -89,16 +89,16 @@ class CellAgent:
         """Let this agent continue a run, and resume the run if it is interrupted."""
         # Only a cell that creates an unnamed run must be its origin.
         origin = executing_cell().model_copy(update={"turn": "named"})
-        opening = Opening(self._input_of(run), origin)
+        opening = FirstMessage(self._input_of(run), origin)
         self._start(run.run, opening, None, conversation=run.conversation)
         if run.origin is not None and run.origin.turn and run.fork is None:
             self.book.core.run_of_cell[run.origin.starter or ""] = run.run
 
-    def opening_of(self, run: RunSnapshot) -> Opening:
+    def opening_of(self, run: RunSnapshot) -> FirstMessage:
         """Return the opening for a try that starts at a later message of a run. The notebook may have moved."""
         assert run.origin is not None, "a %%turn cell has started it"
         notebook = executing_cell().model_dump(include={"notebook", "host", "inode"})
-        return Opening(self._input_of(run), run.origin.model_copy(update=notebook), run.title)
+        return FirstMessage(self._input_of(run), run.origin.model_copy(update=notebook), run.title)
 
     def _input_of(self, run: RunSnapshot) -> object:
         core = self.book.core
@@ -107,7 +107,7 @@ class CellAgent:
             return core.redactor.value(run_input)
         return run_input
 
-    def _start(self, run_id: str, opening: Opening, as_try: Try | None, *, conversation: bool = True) -> Run:
+    def _start(self, run_id: str, opening: FirstMessage, as_try: Try | None, *, conversation: bool = True) -> Run:
         book = self.book
         agent = self.code.agent
         fault = self.fault

@@ -15,7 +15,7 @@ from unittest.mock import patch
 from urllib.request import urlopen
 
 from agentbook.jetstream.client.messages import Target
-from agentbook.jetstream.client.requests import Tries
+from agentbook.jetstream.client.requests import RequestAttempts
 from agentbook.jetstream.server.nats_server import find_server
 from support.deadlines import DEADLINE
 from support.links import Link
@@ -151,13 +151,13 @@ def deadlines_expire(on: str = ""):
 
     Unlike a short `append_deadline`, this does not hurry a request that succeeds. Requests without a deadline continue.
     """
-    seconds_left = Tries._left
+    seconds_left = RequestAttempts._left
 
-    def expiring(tries: Tries) -> float:
+    def expiring(tries: RequestAttempts) -> float:
         left = seconds_left(tries)
         return 0.0 if left < math.inf and on in str(tries.error) else left
 
-    with patch.object(Tries, "_left", expiring):
+    with patch.object(RequestAttempts, "_left", expiring):
         yield
 
 

@@ -35,7 +35,7 @@ def in_interactive_cell() -> bool:
     return marimo_mode() == "edit" or (ipython_shell() is not None and front_end.can_prompt)
 
 
-class Reread(NamedTuple):
+class RepeatedRead(NamedTuple):
     """A read that has run again. `recorded` and `fresh` are digests, and `work` repeats the fresh outcome."""
 
     tool: str
@@ -61,14 +61,14 @@ class Rereads:
         self._steps = steps
         self._tools = tools
         self._effects: list[int] = []
-        self._kept: list[Reread] = []
+        self._kept: list[RepeatedRead] = []
 
     @property
     def is_wanted(self) -> bool:
         is_copied = is_replaying() or fork_of(self._steps.run.journal) is not None
         return (self.is_interactive or self.is_forced) and not is_copied
 
-    async def run(self, call: AdapterCall, work: Work[AdapterResult]) -> Reread | None:
+    async def run(self, call: AdapterCall, work: Work[AdapterResult]) -> RepeatedRead | None:
         """Run a recorded read again without recording it. Return None for a call that keeps its outcome unchecked."""
         name = self._steps.names.peek_call(call)
         step = self._steps.run.facts.steps.get(name)
@@ -104,9 +104,9 @@ class Rereads:
         finding = None
         if fresh != recorded:
             finding = "fails" if fails and not has_failed else "changed"
-        return Reread(call.name, digest(call.input), step.first_record.seq, recorded, fresh, finding, repeat)
+        return RepeatedRead(call.name, digest(call.input), step.first_record.seq, recorded, fresh, finding, repeat)
 
-    def keep(self, read: Reread) -> None:
+    def keep(self, read: RepeatedRead) -> None:
         """Note that the loop receives the recorded outcome of a read."""
         self._kept.append(read)
 
@@ -121,7 +121,7 @@ class Rereads:
             else:
                 warn(f"{why_kept(tool, finding)} {advice}")
 
-    def _is_explained(self, read: Reread) -> bool:
+    def _is_explained(self, read: RepeatedRead) -> bool:
         """Return True if an equal call has recorded the fresh result on the other side of an effect."""
         for other in self._kept:
             is_equal = (other.tool, other.arguments, other.recorded) == (read.tool, read.arguments, read.fresh)

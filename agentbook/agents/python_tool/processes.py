@@ -35,7 +35,7 @@ from agentbook.base import system
 from agentbook.base.codec.class_names import known_class
 from agentbook.base.concurrency import start_thread
 from agentbook.base.errors import JournalError
-from agentbook.base.fork_server import Forked, ForkServer, Program, send_json
+from agentbook.base.fork_server import ChildProgram, Forked, ForkServer, send_json
 from agentbook.base.state.values import Objects, Packed, StoredValue, Values, digest_of, parts_of
 from agentbook.durable.journal.redaction import Redactor
 
@@ -106,7 +106,7 @@ def _spawn(inherited: Inheritance, arguments: list[object], stdout: int, stderr:
 
 def _fork(server: ForkServer, inherited: Inheritance, arguments: list[object], stdout: int, stderr: int) -> Guard:
     child = server.fork(stdout=stdout, stderr=stderr)
-    send_json(child, Program(guard.__name__, arguments, inherited.environment, os.sep, inherited.path))
+    send_json(child, ChildProgram(guard.__name__, arguments, inherited.environment, os.sep, inherited.path))
     return child
 
 

@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from typing import Any
 
 
-class TooLarge(Exception):
+class BuffersTooLarge(Exception):
     """A value's buffers exceed their limit."""
 
 
@@ -34,13 +34,13 @@ class Buffers:
         self._taken: set[int] = set()
 
     def expect(self, size: int) -> None:
-        """Raise `TooLarge` unless this many more bytes fit. Call it before making a copy."""
+        """Raise `BuffersTooLarge` unless this many more bytes fit. Call it before making a copy."""
         if self.size + size > self.limit:
             self.size += size
-            raise TooLarge
+            raise BuffersTooLarge
 
     def add(self, data: Any) -> int:
-        """Add contiguous bytes without copying them, and return their number. Raises `TooLarge`."""
+        """Add contiguous bytes without copying them, and return their number. Raises `BuffersTooLarge`."""
         view = memoryview(data).cast("B")
         self.expect(len(view))
         self.size += len(view)

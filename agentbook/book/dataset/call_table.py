@@ -16,7 +16,7 @@ from agentbook.base import system
 from agentbook.base.errors import JournalError, UsageError
 from agentbook.base.ids import root_of
 from agentbook.base.times import When
-from agentbook.book.dataset.journal_scan import JournalScan, RunTree
+from agentbook.book.dataset.journal_scan import JournalScan, JournalTree
 from agentbook.book.reading.progress import reading_progress
 from agentbook.book.runtime.services import Runtime
 from agentbook.durable.journal.error_locations import warn
@@ -108,7 +108,7 @@ class CallFilter:
 class _Root(NamedTuple):
     """What is kept of a selected run's snapshot."""
 
-    tree: RunTree
+    tree: JournalTree
     created: str
     batch: str | None
     is_fork: bool
@@ -158,7 +158,7 @@ class CallTable:
             run, error = next(iter(self.unreadable.items()))
             warn(f"The table omits {plural(len(self.unreadable), 'unreadable run')}. Run {run}: {error}")
 
-    def _select(self, scan: JournalScan) -> list[RunTree]:
+    def _select(self, scan: JournalScan) -> list[JournalTree]:
         self._runtime.service.call(self._read_snapshots, scan)
         with_agent = {root_of(run) for run, agent in self._agents.items() if self._wanted.agent in (None, agent)}
         return [root.tree for run, root in self._roots.items() if run in with_agent]

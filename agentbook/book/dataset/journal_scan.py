@@ -25,7 +25,7 @@ _RECORDS_PER_READ = 50
 
 
 @dataclass(slots=True, eq=False)
-class RunTree:
+class JournalTree:
     """The journals of a run and of its sub-agents.
 
     Attributes:
@@ -45,21 +45,21 @@ class _Buffer:
 
     def __init__(self) -> None:
         self.size = 0
-        self._messages: dict[RunTree, list[Stored]] = {}
+        self._messages: dict[JournalTree, list[Stored]] = {}
 
-    def add(self, tree: RunTree, message: Stored) -> bool:
+    def add(self, tree: JournalTree, message: Stored) -> bool:
         """Add a record, and return True if it completes its run."""
         messages = self._messages.setdefault(tree, [])
         messages.append(message)
         self.size += len(message.data)
         return len(messages) == tree.count
 
-    def take(self, tree: RunTree) -> list[Stored]:
+    def take(self, tree: JournalTree) -> list[Stored]:
         messages = self._messages.pop(tree)
         self.size -= sum(len(message.data) for message in messages)
         return messages
 
-    def evict_oldest(self) -> RunTree:
+    def evict_oldest(self) -> JournalTree:
         tree = next(iter(self._messages))
         self.take(tree)
         return tree
@@ -75,14 +75,14 @@ class JournalScan:
         info = self._call(self._connection.info, JOURNAL)
         self._end = cast("int", cast("Json", info["state"])["last_seq"])
         counts = self._call(self._connection.subjects, JOURNAL, self._connection.names.journal("*", "*"))
-        self._trees: dict[str, RunTree] = {}
+        self._trees: dict[str, JournalTree] = {}
         for subject, count in counts.items():
             root = root_of(subject.split(".")[-2])
-            tree = self._trees.setdefault(root, RunTree(root))
+            tree = self._trees.setdefault(root, JournalTree(root))
             tree.subjects.append(subject)
             tree.count += count
 
-    def locate(self, run: RunSnapshot) -> RunTree | None:
+    def locate(self, run: RunSnapshot) -> JournalTree | None:
         """Return the journals of a root run, or None if it has no records."""
         tree = self._trees.get(run.run)
         if tree is not None:
@@ -90,7 +90,7 @@ class JournalScan:
             tree.last = run.step.accepted_seq or self._end
         return tree
 
-    def read(self, trees: Collection[RunTree]) -> Iterator[tuple[RunTree, list[Stored] | None]]:
+    def read(self, trees: Collection[JournalTree]) -> Iterator[tuple[JournalTree, list[Stored] | None]]:
         """Yield each run once, with its records. None means that the caller must use `read_alone`, which may fail."""
         remaining = dict.fromkeys(trees)
         for tree, messages in self._one_pass(_worth_a_pass(trees)):
@@ -99,20 +99,20 @@ class JournalScan:
         for tree in remaining:
             yield tree, None
 
-    def read_alone(self, tree: RunTree) -> list[Stored]:
+    def read_alone(self, tree: JournalTree) -> list[Stored]:
         messages: list[Stored] = []
         for subject in tree.subjects:
             messages += self._call(read_stored, self._connection, subject)
         return messages
 
-    def _one_pass(self, trees: list[RunTree]) -> Iterator[tuple[RunTree, list[Stored]]]:
+    def _one_pass(self, trees: list[JournalTree]) -> Iterator[tuple[JournalTree, list[Stored]]]:
         if not trees:
             return
-        awaited: dict[str, RunTree] = {}
+        awaited: dict[str, JournalTree] = {}
         for tree in trees:
             awaited.update(dict.fromkeys(tree.subjects, tree))
 
-        def forget(tree: RunTree) -> None:
+        def forget(tree: JournalTree) -> None:
             for subject in tree.subjects:
                 del awaited[subject]
 
@@ -138,7 +138,7 @@ class JournalScan:
             start = page[-1].seq + 1
 
 
-def _worth_a_pass(trees: Collection[RunTree]) -> list[RunTree]:
+def _worth_a_pass(trees: Collection[JournalTree]) -> list[JournalTree]:
     """Sort runs by their first records, and omit the oldest ones if it is cheaper to read them by subject."""
     ordered = sorted(trees, key=lambda tree: tree.first)
     end = max((tree.last for tree in trees), default=0)

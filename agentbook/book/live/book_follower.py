@@ -25,7 +25,7 @@ from agentbook.book.reading.progress import REFRESH_SECONDS
 from agentbook.durable.journal.records import decode
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
-from agentbook.durable.runs.run_index import Entry
+from agentbook.durable.runs.run_index import IndexEntry
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.streams import JOURNAL, RUNS
 from agentbook.views import markdown
@@ -189,12 +189,12 @@ class LiveRuns:
                 log.debug("could not read the runs: %s", error)
         async with aclosing(connection.follow(RUNS, connection.names.run("*"), start=reached + 1)) as following:
             async for stored in following:
-                entry = Entry.of(stored)
+                entry = IndexEntry.of(stored)
                 if self._source.unread and entry.run not in self._stored:
                     self._must_recount = True
                 self._take(entry)
 
-    def _take(self, stored: Entry) -> None:
+    def _take(self, stored: IndexEntry) -> None:
         run = stored.run
         snapshot = stored.snapshot
         if stored.seq <= self._stored.get(run, 0):

@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Callable
 
-from agentbook.durable.runs.run_index import Entry, Group, RunIndex, Segment, read_spans, recount
+from agentbook.durable.runs.run_index import Group, IndexEntry, RunIndex, Segment, read_spans, recount
 from agentbook.durable.runs.snapshots import RunSnapshot, is_judge
 from agentbook.jetstream.client.connection import Connection
 from agentbook.views.dashboard import Dashboard, RunLine, UnreadRuns, dashboard, line_of
@@ -23,7 +23,7 @@ class DashboardRuns:
         unread: placeholders for the runs that have not been read.
     """
 
-    def __init__(self, connection: Connection, take: Callable[[Entry], None]) -> None:
+    def __init__(self, connection: Connection, take: Callable[[IndexEntry], None]) -> None:
         self._connection = connection
         self._take = take
         self._segments: list[Segment] = []
@@ -77,7 +77,7 @@ async def read_once(connection: Connection, limit: int) -> tuple[list[RunSnapsho
     """Return the runs that a static dashboard may show, and the lines of all others, which it only counts."""
     runs: dict[str, RunSnapshot] = {}
 
-    def take(entry: Entry) -> None:
+    def take(entry: IndexEntry) -> None:
         if entry.snapshot is not None and has_row(entry.snapshot):
             runs.setdefault(entry.run, entry.snapshot)
 

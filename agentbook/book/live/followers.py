@@ -22,7 +22,7 @@ from pydantic import JsonValue
 from agentbook.base.errors import AgentbookError, JournalError
 from agentbook.book import Book
 from agentbook.book.live.run_state import POLL_SECONDS, HolderProbe, Idleness, SnapshotCache
-from agentbook.book.live.sub_agents import SubAgents
+from agentbook.book.live.sub_agents import FollowedSubAgents
 from agentbook.book.live.try_reader import TryReader
 from agentbook.book.reading.live_facts import asks_of, facts, inputs_of
 from agentbook.book.waiting import breakpoints
@@ -85,7 +85,7 @@ class LiveRun:
         self._read_error = ""
         self.inputs_changed = True
         self._growing = TimelineBuilder(self.history)
-        self._sub_agents = SubAgents(book.core, self.add_to)
+        self._sub_agents = FollowedSubAgents(book.core, self.add_to)
         self._building = asyncio.Lock()  # no record is added meanwhile
         self._catching_up = asyncio.Lock()  # or views that open together would each read the whole journal
         self._views: dict[LiveView, asyncio.Event] = {}

@@ -28,7 +28,7 @@ class _SubAgent:
     read_at: object = None  # what its parent had recorded about it by then
 
 
-class SubAgents:
+class FollowedSubAgents:
     """The sub-agents of one run, at every depth.
 
     Attributes:

@@ -10,7 +10,7 @@ from pydantic import JsonValue
 
 from agentbook.base import codec
 from agentbook.base.ids import CELL_REQUEST, OPENING, try_id, try_number
-from agentbook.book.tries import OtherEffect, Reuse, reuse_of, tries_among
+from agentbook.book.tries import OtherEffect, TryReuse, reuse_of, tries_among
 from agentbook.durable.calls.rereads import Checked, WhyNotRun, why_kept
 from agentbook.durable.journal.approval_requests import argument_lines, key_of_approval, name_in
 from agentbook.durable.journal.records import Question
@@ -25,7 +25,7 @@ from agentbook.reuse.tries import EARLIER_TRY, already_called
 from agentbook.reuse.try_ledger import Ledger, code_of
 from agentbook.views import words
 from agentbook.views.run_head import AT_WORK
-from agentbook.views.tries import Change, Difference, Effect, TryFacts, changes_between
+from agentbook.views.tries import ArgumentDifference, Change, EffectLine, TryFacts, changes_between
 from agentbook.views.untrusted_text import visible
 from agentbook.views.values import written
 
@@ -199,7 +199,7 @@ class _Comparer:
                     return message, call
         return None
 
-    async def _effect(self, effect: OtherEffect, previous: Exchanges) -> Effect:
+    async def _effect(self, effect: OtherEffect, previous: Exchanges) -> EffectLine:
         own = await self._exchanges(self._run.run)
         found = await self._source_call(effect.source)
         message = None
@@ -209,11 +209,11 @@ class _Comparer:
         if message is None and (found is None or len(own) >= len(previous)):
             message = next(reversed(own))
         maker = words.maker(effect.source, self._run.run)
-        return Effect.of(effect.source, effect.label, maker, effect.outcome, message)
+        return EffectLine.of(effect.source, effect.label, maker, effect.outcome, message)
 
-    async def _held(self, calls: Sequence[Call], effects: Sequence[OtherEffect]) -> dict[str, Difference]:
+    async def _held(self, calls: Sequence[Call], effects: Sequence[OtherEffect]) -> dict[str, ArgumentDifference]:
         """Compare each call that waits for approval with the most similar unmatched call of its tool."""
-        held: dict[str, Difference] = {}
+        held: dict[str, ArgumentDifference] = {}
         for call in calls:
             question = call.events[0].record
             key = key_of_approval(call.key)
@@ -229,7 +229,7 @@ class _Comparer:
                 changes = changes_between(_arguments(found[1].input), arguments)
                 if key not in held or len(changes) <= len(held[key].changes):
                     maker = words.maker(effect.source, self._run.run)
-                    held[key] = Difference(found[1].name, maker, already_called(effect.label), changes)
+                    held[key] = ArgumentDifference(found[1].name, maker, already_called(effect.label), changes)
         return held
 
 
@@ -258,7 +258,7 @@ def _in_brief(sections: Mapping[str, str], other: Mapping[str, str]) -> dict[str
     }
 
 
-def _remark(call: Call, reuse: Reuse) -> str:
+def _remark(call: Call, reuse: TryReuse) -> str:
     remarks: list[str] = []
     changes = reuse.changed_arguments.get(call.source or "")
     if changes:

@@ -34,7 +34,7 @@ _SEQUENCES = 2**63
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class ConsumerSource:
     """The stream and subject filter of a consumer. `token` is the negative index of the run id in a subject."""
 
     stream: str
@@ -56,7 +56,7 @@ class Consumer:
     def __init__(
         self,
         connection: Connection,
-        source: Source,
+        source: ConsumerSource,
         ack_wait: float,
         process: Callable[[str, Delivery], Awaitable[None]],
         stopping: asyncio.Event,

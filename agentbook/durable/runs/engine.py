@@ -32,7 +32,7 @@ from agentbook.base.settings import Settings
 from agentbook.durable.journal.reader import RunCache
 from agentbook.durable.journal.records import Commit, timestamp
 from agentbook.durable.runs import control, early_answers, storage
-from agentbook.durable.runs.consumer import SERVER_ERRORS, Consumer, Source, nap
+from agentbook.durable.runs.consumer import SERVER_ERRORS, Consumer, ConsumerSource, nap
 from agentbook.durable.runs.dispatching import ensure
 from agentbook.durable.runs.events import StepEvent, event_of
 from agentbook.durable.runs.events import decode as decode_event
@@ -148,9 +148,9 @@ class Engine:
     async def _serve(self) -> None:
         subject = self._connection.names.subject
         sources = {
-            Source(HISTORY, DURABLE, self._connection.names.event("*"), -2): self._on_event,
-            Source(TIMERS, f"{DURABLE}-timers", subject("wake", ">"), -2): self._on_timer,
-            Source(INPUTS, f"{DURABLE}-inputs", subject("input", ">"), -3): self._on_input,
+            ConsumerSource(HISTORY, DURABLE, self._connection.names.event("*"), -2): self._on_event,
+            ConsumerSource(TIMERS, f"{DURABLE}-timers", subject("wake", ">"), -2): self._on_timer,
+            ConsumerSource(INPUTS, f"{DURABLE}-inputs", subject("input", ">"), -3): self._on_input,
         }
         self._consumers = [
             Consumer(self._connection, source, self._ack_wait, process, self._stopping)

@@ -26,7 +26,7 @@ from agentbook.durable.runs.events import StepEvent, end_id, event_of
 from agentbook.durable.runs.halted_duplicates import resume_duplicate
 from agentbook.durable.runs.liveness import Holder, ask_holder
 from agentbook.durable.runs.retention import finish_purge, is_expired, purge, remove_values_without_run
-from agentbook.durable.runs.run_index import Entry, RunIndex
+from agentbook.durable.runs.run_index import IndexEntry, RunIndex
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.storage import Versioned
 from agentbook.durable.runs.timers import arm_fallback
@@ -97,7 +97,7 @@ class PeriodicRepair:
         """Return the sequence of the last snapshot that was checked, or 0 at the end of the stream."""
         seen = 0
         async for stored in self.connection.read(RUNS, self.connection.names.run("*"), start=after + 1, batch=AT_ONCE):
-            entry = Entry.of(stored)
+            entry = IndexEntry.of(stored)
             if not entry.unfinished:
                 await self._try_to_reconcile(entry, now, old_enough)
             seen += 1
@@ -105,7 +105,7 @@ class PeriodicRepair:
                 return stored.seq
         return 0
 
-    async def _try_to_reconcile(self, stored: Entry, now: datetime, old_enough: float) -> None:
+    async def _try_to_reconcile(self, stored: IndexEntry, now: datetime, old_enough: float) -> None:
         try:
             await self._reconcile(stored, now, old_enough)
         except SERVER_ERRORS:
@@ -113,7 +113,7 @@ class PeriodicRepair:
         except Exception as error:  # noqa: BLE001 - one run that cannot be helped must not keep the others waiting
             log.warning("Cannot repair run %s: %s", stored.run, error)
 
-    async def _reconcile(self, stored: Entry, now: datetime, old_enough: float = math.inf) -> None:
+    async def _reconcile(self, stored: IndexEntry, now: datetime, old_enough: float = math.inf) -> None:
         run = stored.snapshot
         if run is None:
             log.warning("Cannot repair run %s: %s", stored.run, stored.error)

@@ -60,7 +60,7 @@ def no_report(activity: str, done: int, total: int) -> None:
     """Ignore the progress of a read."""
 
 
-class Entry(NamedTuple):
+class IndexEntry(NamedTuple):
     """A stored snapshot. If it cannot be decoded, `snapshot` is None and `error` says why."""
 
     run: str
@@ -70,7 +70,7 @@ class Entry(NamedTuple):
     error: JournalError | None = None
 
     @classmethod
-    def of(cls, stored: Stored) -> Entry:
+    def of(cls, stored: Stored) -> IndexEntry:
         run = stored.subject.rpartition(".")[2]
         try:
             return cls(run, stored.seq, stored.time, storage.decode_snapshot(stored.data, run))
@@ -148,7 +148,7 @@ class RunIndex:
     connection: Connection
     segments: list[Segment]
     report: Report
-    recent: dict[str, Entry] = field(default_factory=dict[str, Entry])
+    recent: dict[str, IndexEntry] = field(default_factory=dict[str, IndexEntry])
     reached: int = 0
 
     @classmethod
@@ -175,7 +175,7 @@ class RunIndex:
             counts[group.traits.status] += group.size
         return counts
 
-    async def unfinished(self) -> list[Entry]:
+    async def unfinished(self) -> list[IndexEntry]:
         """Return the unfinished and unreadable runs, including sub-agents, in the order in which they were saved."""
         spans = [span for segment in self.segments for span in segment.unfinished]
         found = await read_spans(self.connection, spans)
@@ -186,7 +186,7 @@ class RunIndex:
     async def newest(self, wanted: RunFilter, limit: int) -> list[RunSnapshot]:
         """Return the `limit` matching runs that started last, newest first."""
         candidates = _candidates(self.segments, wanted)
-        found: list[Entry] = []
+        found: list[IndexEntry] = []
         runs = _matching(self.recent.values(), wanted)
         total = _runs_in(candidates)
         taken = 0
@@ -202,7 +202,7 @@ class RunIndex:
             runs = _matching(self._with_recent(found), wanted)
         return heapq.nlargest(limit, runs, key=place_of)
 
-    def _with_recent(self, older: Iterable[Entry]) -> list[Entry]:
+    def _with_recent(self, older: Iterable[IndexEntry]) -> list[IndexEntry]:
         entries = {entry.run: entry for entry in older} | self.recent
         return sorted(entries.values(), key=lambda entry: entry.seq)
 
@@ -215,7 +215,7 @@ class RunIndex:
             self._add(stored)
 
     def _add(self, stored: Stored) -> None:
-        entry = Entry.of(stored)
+        entry = IndexEntry.of(stored)
         self.recent[entry.run] = entry
         self.reached = entry.seq
 
@@ -259,14 +259,14 @@ async def unfinished_runs(
     return [entry.snapshot for entry in entries if entry.snapshot is not None]
 
 
-async def read_spans(connection: Connection, spans: Iterable[Span]) -> list[Entry]:
+async def read_spans(connection: Connection, spans: Iterable[Span]) -> list[IndexEntry]:
     """Return the snapshots that are still in these spans, in the order in which they were saved."""
-    entries: list[Entry] = []
+    entries: list[IndexEntry] = []
     for span in _joined(sorted(spans), math.inf):
         async with aclosing(_messages_from(connection, span)) as messages:
             async for stored in messages:
                 if stored.seq <= span.last:
-                    entries.append(Entry.of(stored))
+                    entries.append(IndexEntry.of(stored))
                 if stored.seq >= span.last:
                     break
     return entries
@@ -382,7 +382,7 @@ async def _read_segment(connection: Connection, span: Span) -> Segment:
     return _summarize(span.first, span.last, await read_spans(connection, [span]))
 
 
-def _summarize(first: int, last: int, entries: Sequence[Entry]) -> Segment:
+def _summarize(first: int, last: int, entries: Sequence[IndexEntry]) -> Segment:
     unfinished: list[Span] = []
     for is_unfinished, neighbors in groupby(entries, key=lambda entry: entry.unfinished):
         if is_unfinished:
@@ -392,7 +392,7 @@ def _summarize(first: int, last: int, entries: Sequence[Entry]) -> Segment:
     return Segment(Span(first, last, len(entries)), anchor, _groups(entries), unfinished, _label_filter(entries))
 
 
-def _label_filter(entries: Iterable[Entry]) -> bytes:
+def _label_filter(entries: Iterable[IndexEntry]) -> bytes:
     labels: set[str] = set()
     for entry in entries:
         if entry.snapshot is not None:
@@ -411,7 +411,7 @@ def _bits_of(labels: Iterable[str]) -> int:
     return bits
 
 
-def _groups(entries: Iterable[Entry]) -> list[Group]:
+def _groups(entries: Iterable[IndexEntry]) -> list[Group]:
     members: dict[Traits, list[RunSnapshot]] = {}
     for entry in entries:
         run = entry.snapshot
@@ -463,7 +463,7 @@ def _may_match(group: Group, wanted: RunFilter) -> bool:
     return wanted.accepts(traits.status, traits.agent, traits.batch) and wanted.overlaps(group.oldest, group.newest)
 
 
-def _matching(entries: Iterable[Entry], wanted: RunFilter) -> list[RunSnapshot]:
+def _matching(entries: Iterable[IndexEntry], wanted: RunFilter) -> list[RunSnapshot]:
     return [entry.snapshot for entry in entries if entry.snapshot and wanted.matches(entry.snapshot)]
 
 

@@ -246,12 +246,12 @@ class Api:
             raise refusal(code, error, text, len(data), self.transport.max_payload)
         return Ack(cast("int", answer["seq"]), bool(answer.get("duplicate")))
 
-    def tries(self, deadline: float) -> Tries:
+    def tries(self, deadline: float) -> RequestAttempts:
         """Yield the seconds remaining before each attempt, with backoff. While disconnected, wait for the reconnect."""
-        return Tries(self, deadline)
+        return RequestAttempts(self, deadline)
 
 
-class Tries:
+class RequestAttempts:
     """The iterator returned by `Api.tries`. The caller sets `error` after each failed attempt.
 
     This is not an async generator, because leaving one early costs a task and an event loop wake-up.
@@ -264,7 +264,7 @@ class Tries:
         self._started = 0.0
         self._pause = 0.02
 
-    def __aiter__(self) -> Tries:
+    def __aiter__(self) -> RequestAttempts:
         return self
 
     async def __anext__(self) -> float:

@@ -46,7 +46,7 @@ from agentbook.views import markdown, model_activity, values, words
 from agentbook.views.card import Frame
 from agentbook.views.chat.asks import UNSAFE
 from agentbook.views.chat.call_panel import Panel
-from agentbook.views.chat.layout import Placed, arrange
+from agentbook.views.chat.layout import PlacedEntry, arrange
 from agentbook.views.chat.types import YOU, Ask, Box, Draft, Entry, InputStatus
 from agentbook.views.html import breakable, figure
 from agentbook.views.messages import Message, to_json
@@ -93,7 +93,7 @@ class Chat:
     finished_at: int = field(default=-1, compare=False)
 
     @cached_property
-    def layout(self) -> list[Placed]:
+    def layout(self) -> list[PlacedEntry]:
         """The rows and their counted lines, from top to bottom."""
         return arrange(self.rows, self.finished_at)
 
@@ -184,11 +184,11 @@ def _html_conversation(chat: Chat) -> str:
     return f'<div class="ab-talk">{"".join(parts) or _NOTHING}</div>{effects}'
 
 
-def _saved_entries(chat: Chat) -> list[Placed]:
+def _saved_entries(chat: Chat) -> list[PlacedEntry]:
     newest, hidden = _page(chat.layout, len(chat.layout))
     earlier = chat.layout[:hidden]
     messages = [placed for placed in earlier if placed.parent is None and placed.entry.kind in _MESSAGES]
-    saved: list[Placed] = []
+    saved: list[PlacedEntry] = []
     room = _TEXT_CHARACTERS
     for placed in reversed([*messages[-SHOWN:], *newest]):
         room -= len(_html_entry(placed))
@@ -198,12 +198,12 @@ def _saved_entries(chat: Chat) -> list[Placed]:
     return saved[::-1]
 
 
-def _page(layout: Sequence[Placed], end: int) -> tuple[list[Placed], int]:
+def _page(layout: Sequence[PlacedEntry], end: int) -> tuple[list[PlacedEntry], int]:
     """Return about `SHOWN` entries before `end` and the rows that contain them, and the number of earlier entries."""
     start = max(0, end - SHOWN)
     if start == 0:
         return list(layout[:end]), 0
-    above: list[Placed] = []
+    above: list[PlacedEntry] = []
     parent = layout[start].parent
     for at in reversed(range(start)):
         if parent is None:
@@ -219,7 +219,7 @@ def _page(layout: Sequence[Placed], end: int) -> tuple[list[Placed], int]:
     return [*reversed(above), *layout[start:end]], start
 
 
-def _nested(layout: Sequence[Placed], rendered: Sequence[str]) -> str:
+def _nested(layout: Sequence[PlacedEntry], rendered: Sequence[str]) -> str:
     """Join rendered entries, each inside its parent. An entry whose parent is omitted stands at the top."""
     ids = {placed.entry.id for placed in layout}
     inside: dict[str | None, list[str]] = defaultdict(list)
@@ -247,7 +247,7 @@ def _saved_panels(entries: Sequence[Entry]) -> dict[str, str]:
     return panels
 
 
-def _html_entries(layout: Sequence[Placed], panels: Mapping[str, str]) -> list[str]:
+def _html_entries(layout: Sequence[PlacedEntry], panels: Mapping[str, str]) -> list[str]:
     """Render entries without their children. If their tables and images exceed the limit, only the newest have them."""
     rendered: list[str] = []
     room = _PICTURE_CHARACTERS
@@ -268,7 +268,7 @@ def _html_entries(layout: Sequence[Placed], panels: Mapping[str, str]) -> list[s
     return rendered[::-1]
 
 
-def _html_entry(placed: Placed, pictures: str = "", tables: str = "", panel: str = "") -> str:
+def _html_entry(placed: PlacedEntry, pictures: str = "", tables: str = "", panel: str = "") -> str:
     entry = placed.entry
     if entry.asked:
         return ""
@@ -307,7 +307,7 @@ def _html_counted_line(line: Entry) -> str:
     return f'<details class="ab-counted"><summary class="ab-called-row">{row}</summary>{_INSIDE}</div></details>'
 
 
-def _html_call(placed: Placed, pictures: str, tables: str, panel: str) -> str:
+def _html_call(placed: PlacedEntry, pictures: str, tables: str, panel: str) -> str:
     """Render a call as a line that opens. Until its exchange has finished, a tool's work also stands below it."""
     entry = placed.entry
     lead = entry.panel.lead if entry.panel else ""
@@ -374,7 +374,7 @@ def _by(entry: Entry) -> str | None:
     return None
 
 
-def _called(placed: Placed) -> str:
+def _called(placed: PlacedEntry) -> str:
     entry = placed.entry
     is_listed_below = entry.listings and not placed.is_finished
     called = f'<bdi class="ab-gist">{breakable(entry.who if is_listed_below else entry.call or "")}</bdi>'
@@ -540,7 +540,7 @@ def snapshot(chat: Chat, drafts: Sequence[Draft], request: str | None = None) ->
     }
 
 
-def _sent(layout: Sequence[Placed]) -> list[JsonValue]:
+def _sent(layout: Sequence[PlacedEntry]) -> list[JsonValue]:
     sent: list[JsonValue] = []
     for placed, shown in zip(layout, _html_entries(layout, {}), strict=True):
         entry = placed.entry

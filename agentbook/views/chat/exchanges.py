@@ -20,21 +20,21 @@ OPENING = ids.OPENING
 
 
 @dataclass(frozen=True, slots=True)
-class Exchange:
+class ChatExchange:
     """A part of a chat. Only the part that `is_current` has the streamed text, the questions and the message box."""
 
     chat: Chat
     is_current: bool
 
 
-def exchange_of(chat: Chat, message: str | None, typed: str | None = None) -> Exchange:
+def exchange_of(chat: Chat, message: str | None, typed: str | None = None) -> ChatExchange:
     """Return the exchange of the message with this request id. For None, return the whole chat.
 
     Args:
         typed: the message as it stands in the card's cell. The card does not repeat it.
     """
     if message is None:
-        return Exchange(chat, is_current=True)
+        return ChatExchange(chat, is_current=True)
     exchange = _exchange_of(chat, message)
     return replace(exchange, chat=_with_note(_without_message(exchange.chat, typed), message))
 
@@ -101,7 +101,7 @@ def _with_note(chat: Chat, message: str | None) -> Chat:
     return replace(chat, frame=replace(chat.frame, tries=note, reads=reads))
 
 
-def _exchange_of(chat: Chat, message: str) -> Exchange:
+def _exchange_of(chat: Chat, message: str) -> ChatExchange:
     rows = chat.rows
     start = 0
     if message != OPENING:
@@ -117,7 +117,7 @@ def _exchange_of(chat: Chat, message: str) -> Exchange:
             answered = replace(chat, rows=rows[start:end], queue=())
             return _inactive(answered, words.FINISHED, "ok", words.CONTINUED)
     queue = tuple(queued for queued in chat.queue if not queued.id.startswith(CELL_REQUEST))
-    return Exchange(replace(chat, rows=rows[start:], queue=queue), is_current=True)
+    return ChatExchange(replace(chat, rows=rows[start:], queue=queue), is_current=True)
 
 
 def _starts_exchange(rows: Sequence[Entry], index: int) -> bool:
@@ -129,7 +129,7 @@ def _starts_exchange(rows: Sequence[Entry], index: int) -> bool:
     return not is_steer or rows[index - 1].kind == "agent"
 
 
-def _unread(chat: Chat, message: str) -> Exchange:
+def _unread(chat: Chat, message: str) -> ChatExchange:
     queue = tuple(queued for queued in chat.queue if queued.id == message)
     waiting = replace(chat, rows=(), queue=queue)
     if not queue:
@@ -141,7 +141,7 @@ def _unread(chat: Chat, message: str) -> Exchange:
     return _inactive(waiting, "queued", "quiet")
 
 
-def _inactive(chat: Chat, state: str, tone: words.Tone, summary: str = "") -> Exchange:
+def _inactive(chat: Chat, state: str, tone: words.Tone, summary: str = "") -> ChatExchange:
     frame = replace(
         chat.frame,
         state=words.joined(state, chat.head.check),
@@ -155,4 +155,4 @@ def _inactive(chat: Chat, state: str, tone: words.Tone, summary: str = "") -> Ex
     head = replace(chat.head, headline=state)
     finished_at = max((entry.seq for entry in chat.rows), default=-1)
     inactive = replace(chat, head=head, frame=frame, asks=(), box=Box(), finished_at=finished_at)
-    return Exchange(inactive, is_current=False)
+    return ChatExchange(inactive, is_current=False)

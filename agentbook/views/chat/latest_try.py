@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from operator import attrgetter
 
-from agentbook.durable.journal.block_steps import Try
+from agentbook.durable.journal.block_steps import BlockTry
 from agentbook.history.calls import Call
 from agentbook.history.run_history import History
 from agentbook.views import words
@@ -57,7 +57,7 @@ def _step_of(call: Call) -> str:
     return call.key.partition(".@")[2].partition("/")[0]
 
 
-def _as_replayed(entry: Entry, call: Call, seq: int, latest: Try) -> Entry:
+def _as_replayed(entry: Entry, call: Call, seq: int, latest: BlockTry) -> Entry:
     moved = replace(entry, seq=seq)
     if entry.panel is None or call.status != "completed" or call.seqs[-1] > latest.seq:
         return moved
@@ -71,7 +71,7 @@ def _as_earlier(entry: Entry, call: Call) -> Entry:
     return replace(entry, note=words.joined(entry.note, "in an earlier try"))
 
 
-def _opening(latest: Try) -> list[Entry]:
+def _opening(latest: BlockTry) -> list[Entry]:
     seq = latest.seq
     line = Entry(f"{seq}.try", seq, "handover", "", "", "Latest try. The timeline has the calls of all tries.")
     if not latest.prompt:

@@ -27,7 +27,7 @@ _NAMED = 3
 _COPIED = ("from an earlier try", "from the original")
 
 
-class Placed(NamedTuple):
+class PlacedEntry(NamedTuple):
     """An entry, and where it is shown.
 
     Attributes:
@@ -48,7 +48,7 @@ class Placed(NamedTuple):
     decision: Entry | None = None
 
 
-def arrange(entries: Sequence[Entry], finished_at: int) -> list[Placed]:
+def arrange(entries: Sequence[Entry], finished_at: int) -> list[PlacedEntry]:
     """Place entries from top to bottom, each after its parent.
 
     Args:
@@ -69,7 +69,7 @@ class _Layout:
             self._children[parent].append(entry)
             earlier.add(entry.id)
 
-    def placed(self, parent: str | None = None) -> Iterator[Placed]:
+    def placed(self, parent: str | None = None) -> Iterator[PlacedEntry]:
         after = None
         for stretch in self._stretches(self._children[parent]):
             calls = [entry for entry in stretch if _is_call(entry)]
@@ -78,22 +78,22 @@ class _Layout:
                 after = stretch[-1].id
                 continue
             line = _counted_line(calls)
-            yield Placed(line, parent, after, is_finished=True, inside=len(calls), is_folded=True)
+            yield PlacedEntry(line, parent, after, is_finished=True, inside=len(calls), is_folded=True)
             yield from self._each(stretch, line.id, None)
             after = line.id
 
-    def _each(self, entries: Sequence[Entry], parent: str | None, after: str | None) -> Iterator[Placed]:
+    def _each(self, entries: Sequence[Entry], parent: str | None, after: str | None) -> Iterator[PlacedEntry]:
         for entry in entries:
             is_finished = self._is_finished(entry)
             children = self._children.get(entry.id)
             if children:
                 is_folded = not _is_open(entry) and self._has_only_routine(entry)
-                yield Placed(entry, parent, after, is_finished, sum(map(_is_call, children)), is_folded)
+                yield PlacedEntry(entry, parent, after, is_finished, sum(map(_is_call, children)), is_folded)
                 yield from self.placed(entry.id)
             elif entry.id in self._beside_request:
-                yield Placed(replace(entry, asked=True), parent, after, is_finished)
+                yield PlacedEntry(replace(entry, asked=True), parent, after, is_finished)
             else:
-                yield Placed(entry, parent, after, is_finished, decision=self._decisions.get(entry.id))
+                yield PlacedEntry(entry, parent, after, is_finished, decision=self._decisions.get(entry.id))
             after = entry.id
 
     def _is_finished(self, entry: Entry) -> bool:

@@ -56,7 +56,7 @@ def snapshot(run):
     return run.book.core.snapshot_of(run.id)
 
 
-def reuse(run) -> tries.Reuse:
+def reuse(run) -> tries.TryReuse:
     core = run.book.core
     return core.service.call(tries.reuse_of, core.connection, snapshot(run), run.calls())
 
@@ -194,7 +194,7 @@ def test_an_edited_effect_keeps_its_result_and_one_that_had_failed_asks(book):
     fixed.approve(held(fixed).subject)
 
     assert fixed.wait(DEADLINE) == "sent a; delivered bounce"
-    assert reuse(fixed) == tries.Reuse((), frozenset({"ask#1.1"}))
+    assert reuse(fixed) == tries.TryReuse((), frozenset({"ask#1.1"}))
     later = planned_agent("mail a", "mail bounce", "mail c", mail=edited_mail)
     assert answer(book, later) == "sent a; delivered bounce; delivered c"
     assert logged("mail") == ["mail a", "mail bounce", "mail bounce", "mail c"]

@@ -23,7 +23,7 @@ from agentbook.durable.runs.events import StepEvent
 from agentbook.durable.runs.idempotent_start import start
 from agentbook.durable.runs.periodic_repair import PeriodicRepair
 from agentbook.durable.runs.retention import purge
-from agentbook.durable.runs.run_index import Entry
+from agentbook.durable.runs.run_index import IndexEntry
 from agentbook.durable.runs.snapshots import Final, StepSnapshot
 from agentbook.durable.runs.transitions import dispatched, finish
 from agentbook.jetstream.client.connection import connect
@@ -89,7 +89,7 @@ async def test_run_that_changed_since_the_scan_is_skipped(connection):
     moved = dispatched((await storage.load(connection, "r")).snapshot, text(soon(0)))
     await ensure(connection, await storage.save(connection, moved, behind.seq))
     look = a_reconciler(connection)
-    await look._reconcile(Entry.of(behind), soon(100))
+    await look._reconcile(IndexEntry.of(behind), soon(100))
     assert (await tasks(connection), look.counts) == (1, Counter())
 
 
