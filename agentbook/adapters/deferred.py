@@ -1,4 +1,4 @@
-"""Deferred calls: tool calls that an agent returns to its caller for an approval or a result. Import from `base`."""
+"""Deferred calls: tool calls that an agent returns to its caller for an approval or a result. Import from `api`."""
 
 from __future__ import annotations
 

@@ -25,6 +25,7 @@ from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.runs import control, inputs
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.calls import Call
+from agentbook.history.exchanges import is_follow_up
 from agentbook.notebook.cell_agent import CellAgent
 from agentbook.notebook.cell_requests import CellRequest, conversations, plain_id, repeated_id
 from agentbook.notebook.widgets import RunCard
@@ -55,7 +56,7 @@ class _Received:
         core = run.book.core
         step = snapshot_of(run).step_name
         stored = core.service.call(inputs.listed, core.connection, run.id, step)
-        read = [call.key for call in _calls_after(run, OPENING) if _is_follow_up(call)]
+        read = [call.key for call in _calls_after(run, OPENING) if is_follow_up(call)]
         sent = [item.request_id for item in stored if item.mode == "follow_up" and item.state != "withdrawn"]
         queued = [message for message in sent if message not in read]
         contents = core.service.call(inputs.received, core.connection, run.id, step)
@@ -336,7 +337,7 @@ def continue_here(run: Run, *, even_if_halted: bool = False) -> None:
 
 def has_moved_on(run: Run, message: str) -> bool:
     """Return whether a run has read another cell's follow-up after this message."""
-    return any(_is_follow_up(call) and call.key.startswith(CELL_REQUEST) for call in _calls_after(run, message))
+    return any(is_follow_up(call) and call.key.startswith(CELL_REQUEST) for call in _calls_after(run, message))
 
 
 def has_later_message(run: Run, message: str) -> bool:
@@ -353,7 +354,3 @@ def _calls_after(run: Run, message: str) -> list[Call]:
     if message in keys:
         return calls[keys.index(message) + 1 :]
     return []
-
-
-def _is_follow_up(call: Call) -> bool:
-    return call.kind == "input" and call.name == "follow_up"
