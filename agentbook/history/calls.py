@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Literal, NamedTuple
@@ -13,7 +12,7 @@ from pydantic import JsonValue
 from agentbook.base import codec
 from agentbook.base.state.folders import without_internal
 from agentbook.base.state.values import Changes, StoredValue
-from agentbook.base.usage import amounts
+from agentbook.base.usage import Usage, total_usage
 from agentbook.durable.journal.records import (
     ErrorInfo,
     Finding,
@@ -102,6 +101,7 @@ class Event:
         value: the serialized input of a start, an emitted piece, an output, a truncated reply, or the list of pieces
             that an interrupted call had emitted.
         ms: the duration of a model or tool call.
+        usage: what the record adds to its run's totals, by the rule of `paid_usage`.
         replay: how a start declares its call.
         resolution: the record, if an operator or a reconciler stated this outcome.
         start: the event that started this execution of the call, if one is recorded.
@@ -120,7 +120,7 @@ class Event:
     value: JsonValue = None
     error: ErrorInfo | None = None
     ms: float | None = None
-    usage: dict[str, JsonValue] | None = None
+    usage: Usage | None = None
     replay: Replay | None = None
     resolution: Resolution | None = None
     start: Event | None = field(default=None, repr=False)
@@ -173,7 +173,8 @@ class Event:
             return NO_ACTIVITY
         if self._activity is None or self._activity[0] is not record:  # a large value is loaded into a new record
             stored = record.value if isinstance(record, StepValue) else self.value
-            self._activity = record, activity_in(stored, self.usage, is_redacted=bool(record.redacted))
+            reported = self.usage.reported if self.usage else {}
+            self._activity = record, activity_in(stored, reported, is_redacted=bool(record.redacted))
         return self._activity[1]
 
     @property
@@ -187,11 +188,6 @@ class Event:
         if self.of != "model" or self.resolution:
             return False
         return self.kind == "returned" or self.value is not None
-
-    @property
-    def is_paid_reply(self) -> bool:
-        """True for a reply that a model has sent to this run, and False for one that was copied or supplied."""
-        return self.is_reply and self.call is not None and not self.call.source
 
     @property
     def turn(self) -> tuple[int, int]:
@@ -418,10 +414,7 @@ class Call:
     @property
     def usage(self) -> dict[str, float]:
         """The tokens and cost that the model reported, including those of truncated replies."""
-        total = Counter[str]()
-        for event in self.events:
-            total.update(amounts(event.usage))
-        return dict(total)
+        return dict(usage_of([self]).reported)
 
     @property
     def at(self) -> datetime:
@@ -467,3 +460,8 @@ class Call:
     def depth(self) -> int:
         """The nesting level: 0 for the run's own calls, 1 for a sub-agent's calls, and so on."""
         return self.parent.depth + 1 if self.parent else 0
+
+
+def usage_of(calls: Iterable[Call]) -> Usage:
+    """Sum the usage of some calls, without that of their sub-agents."""
+    return total_usage(event.usage for call in calls for event in call.events)

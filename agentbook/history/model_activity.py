@@ -60,7 +60,7 @@ class Activity(NamedTuple):
 NO_ACTIVITY = Activity()
 
 
-def activity_in(stored: JsonValue, usage: dict[str, JsonValue] | None, *, is_redacted: bool) -> Activity:
+def activity_in(stored: JsonValue, usage: dict[str, float], *, is_redacted: bool) -> Activity:
     """Read the serialized reply of a model. A reply in an unknown format has no activity.
 
     Args:
@@ -72,7 +72,7 @@ def activity_in(stored: JsonValue, usage: dict[str, JsonValue] | None, *, is_red
         for part in parts_in(reply):
             parts.append(part)
     steps = _steps(parts)
-    if usage and usage.get("output_reasoning_tokens") and not any(isinstance(step, Reasoning) for step in steps):
+    if usage.get("output_reasoning_tokens") and not any(isinstance(step, Reasoning) for step in steps):
         steps.insert(0, Reasoning(""))
     fields = reply if isinstance(reply, dict) else {}
     texts = [part for part in parts if isinstance(part, Text)]

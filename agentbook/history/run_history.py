@@ -47,7 +47,7 @@ from agentbook.durable.journal.records import (
     ToolIntent,
     ToolPartial,
     ToolResult,
-    usage_in,
+    paid_usage,
 )
 from agentbook.durable.journal.state_fold import NO_STATE, changes_between
 from agentbook.durable.journal.unknown_outcomes import unsettled_starts
@@ -55,7 +55,7 @@ from agentbook.history.calls import PROMPT, Call, CallKind, Event, EventKind, Re
 from agentbook.history.model_requests import RequestLog
 from agentbook.history.positions import Positions
 from agentbook.history.processes import Handover, Process, ProcessLog
-from agentbook.history.totals import Tally, Totals
+from agentbook.history.totals import EventTally, Totals
 
 _Outcome = tuple[EventKind, JsonValue, ErrorInfo | None]
 _SEQ = attrgetter("seq")
@@ -150,7 +150,7 @@ class History:
         self.rollbacks: list[Event] = []
         self.sub_agents: dict[str, History] = {}
         self._positions = Positions()
-        self._tally = Tally()
+        self._tally = EventTally()
         self._parent: Call | None = None
         self._seqs: list[int] = []
         self._requests = RequestLog()
@@ -301,7 +301,7 @@ class History:
         return f"record {self.number_of(seq)}"
 
     def _read(self, record: Record) -> Event:
-        event = Event(record, self.claims.original(record.claim), usage=usage_in(record))
+        event = Event(record, self.claims.original(record.claim), usage=paid_usage(record))
         if isinstance(record, StepSkipped):  # after a cancellation, the last holder writes it under a new claim id
             event.claim = next(reversed(self.claims.by_id), event.claim)
         if isinstance(record, Claim):

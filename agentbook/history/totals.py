@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime
 
-from agentbook.base.usage import amounts, read_usage
+from agentbook.base.usage import NO_USAGE, total_usage
 from agentbook.durable.journal.records import Answer, Claim, StepRuling
-from agentbook.history.calls import Call, Event
+from agentbook.history.calls import Event
 from agentbook.models.messages import FINAL_ANSWER
 
 _Period = tuple[float, float]
@@ -37,7 +37,7 @@ class Totals:
     records: int = 0
 
 
-class Tally:
+class EventTally:
     """Adds up the events of one run as they are read.
 
     Attributes:
@@ -45,17 +45,19 @@ class Tally:
     """
 
     def __init__(self) -> None:
-        self.below: dict[str, Tally] = {}
+        self.below: dict[str, EventTally] = {}
         self._turns = 0
         self._records = 0
         self._keys: dict[str, set[str]] = {"model": set(), "tool": set(), "step": set()}
-        self._spent: dict[str, float] = {}
+        self._usage = NO_USAGE
         self._periods: list[_Period] = []
         self._last_write: dict[str, float] = {}
 
     def add(self, event: Event) -> None:
         self._records += 1
         self._add_time(event)
+        if event.usage is not None:
+            self._usage += event.usage
         if isinstance(event.record, Claim):
             self._turns = max(self._turns, event.record.iteration + 1)
         call = event.call
@@ -65,27 +67,21 @@ class Tally:
         is_answer = call.kind == "tool" and event.name == FINAL_ANSWER
         if call.kind in self._keys and event.kind != "skipped" and not is_answer:
             self._keys[call.kind].add(call.key)
-        if event.is_paid_reply:
-            usage = read_usage(event.usage)
-            for name, amount in (("tokens", usage.tokens), ("cost", usage.cost)):
-                if amount is not None:
-                    self._spent[name] = self._spent.get(name, 0) + amount
 
     def totals(self) -> Totals:
         """Return the totals of the run and its sub-agents."""
         tree = list(self._tree())
         keys = Counter[str]()
-        spent = Counter[str]()
         for tally in tree:
             keys.update({kind: len(found) for kind, found in tally._keys.items()})
-            spent.update(tally._spent)
+        usage = total_usage(tally._usage for tally in tree)
         return Totals(
             turns=self._turns,
             requests=keys["model"],
             tools=keys["tool"],
             steps=keys["step"],
-            tokens=spent.get("tokens"),
-            cost=spent.get("cost"),
+            tokens=usage.tokens,
+            cost=usage.cost,
             seconds=self._worked(-math.inf, math.inf),
             records=sum(tally._records for tally in tree),
         )
@@ -94,7 +90,7 @@ class Tally:
         """Return for how long the run and its sub-agents were at work between two events."""
         return 1000 * self._worked(_seconds(start.at), _seconds(end.at))
 
-    def _tree(self) -> Iterator[Tally]:
+    def _tree(self) -> Iterator[EventTally]:
         yield self
         for child in list(self.below.values()):  # a long run's views are built in another thread
             yield from child._tree()
@@ -126,16 +122,6 @@ class Tally:
             begin, last_end = self._periods.pop()
             end = max(end, last_end)
         self._periods.append((begin, end))
-
-
-def paid_usage(calls: Iterable[Call]) -> dict[str, float]:
-    """Sum what the models reported for some calls, by name. A reply that was copied or supplied is free."""
-    usage = Counter[str]()
-    for call in calls:
-        for event in call.events:
-            if event.is_paid_reply:
-                usage.update(amounts(event.usage))
-    return dict(usage)
 
 
 def _seconds(at: str) -> float:

@@ -8,8 +8,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from agentbook.base.errors import MissingExtra
-from agentbook.base.usage import read_usage
-from agentbook.history.calls import Call
+from agentbook.history.calls import Call, usage_of
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -47,7 +46,6 @@ _TYPES = {
     "fork": "bool",
 }
 _REPEAT = re.compile(r"·\d+\Z")
-_NO_USAGE = read_usage(None)
 
 
 def columns(*, values: bool) -> tuple[str, ...]:
@@ -58,8 +56,7 @@ def columns(*, values: bool) -> tuple[str, ...]:
 
 def row_of(call: Call, *, values: bool) -> Row:
     """Return the cells of a call, in the order of `columns`."""
-    reported = call.usage
-    usage = read_usage(reported) if reported else _NO_USAGE
+    usage = usage_of([call])
     error = f"{call.error.type}: {call.error.message}" if call.error else None
     parent = call.parent.position if call.parent else None
     row = (

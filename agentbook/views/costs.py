@@ -8,8 +8,7 @@ from dataclasses import dataclass, field, replace
 from itertools import chain, compress
 from operator import countOf
 
-from agentbook.base.usage import read_usage
-from agentbook.durable.journal.records import Record, usage_in
+from agentbook.base.usage import Usage
 from agentbook.history.calls import Call, Event
 from agentbook.history.run_history import History
 from agentbook.views import tables
@@ -46,14 +45,15 @@ class RequestCosts:
     interrupted: int = 0
 
     def __add__(self, more: RequestCosts) -> RequestCosts:
-        return replace(
-            self,
+        usage = _usage_in(self) + _usage_in(more)
+        return RequestCosts(
+            self.name,
             requests=self.requests + more.requests,
             replayed=self.replayed + more.replayed,
-            input=_plus(self.input, more.input),
-            output=_plus(self.output, more.output),
-            cost=_plus(self.cost, more.cost),
-            other={name: self.other.get(name, 0) + more.other.get(name, 0) for name in self.other | more.other},
+            input=usage.input,
+            output=usage.output,
+            cost=usage.cost,
+            other=usage.reported,
             interrupted=self.interrupted + more.interrupted,
         )
 
@@ -141,18 +141,15 @@ def _entries(timeline: Timeline, under: str) -> Iterator[tuple[str, str, Request
         title = f"{under}turn {call.turn}"
         if call.child in children:
             yield from _entries(children.pop(call.child), f"{title} · {visible(call.name)} · ")
-        if call.kind != "model":
-            continue
         if call.step is not None and not call.own_position.startswith(f"{call.turn}."):
             title = under + visible(call.own_position)
         for event in call.events:
-            if event.is_reply:
-                spent = _reported(event) if event.is_paid_reply else RequestCosts("", replayed=1)
+            spent = _costs_of(event, call)
+            if spent is not None:
                 yield visible(event.name), title, spent
-            elif event.kind in ("failed", "stopped"):
-                yield visible(event.name), title, RequestCosts("", interrupted=1)
-        replays = countOf(call.origins.values(), "from the journal")
-        yield visible(call.name), title, RequestCosts("", replayed=replays, interrupted=in_flight[call])
+        if call.kind == "model":
+            replays = countOf(call.origins.values(), "from the journal")
+            yield visible(call.name), title, RequestCosts("", replayed=replays, interrupted=in_flight[call])
 
 
 def _in_flight(history: History) -> Iterator[Call]:
@@ -177,24 +174,21 @@ def _in_flight(history: History) -> Iterator[Call]:
             losses = 0
 
 
-def _reported(reply: Event) -> RequestCosts:
-    usage = read_usage(reply.usage)
-    other = {visible(name, 40): amount for name, amount in usage.other.items()}
-    return RequestCosts("", requests=1, input=usage.input, output=usage.output, cost=usage.cost, other=other)
+def _costs_of(event: Event, call: Call) -> RequestCosts | None:
+    usage = event.usage
+    if event.is_reply and (usage is None or call.source):
+        return RequestCosts("", replayed=1)
+    if usage is not None:
+        other = {visible(name, 40): amount for name, amount in usage.other.items()}
+        requests = int(event.is_reply)
+        return RequestCosts("", requests, input=usage.input, output=usage.output, cost=usage.cost, other=other)
+    if call.kind == "model" and event.kind in ("failed", "stopped"):
+        return RequestCosts("", interrupted=1)
+    return None
 
 
-def tokens(record: Record) -> int | None:
-    """Return the total tokens of the model request in a record; None if there is none, or no usage was reported."""
-    total = read_usage(usage_in(record)).tokens
-    return None if total is None else int(total)
-
-
-def _plus(one: float | None, other: float | None) -> float | None:
-    if one is None:
-        return other
-    if other is None:
-        return one
-    return one + other
+def _usage_in(line: RequestCosts) -> Usage:
+    return Usage(input=line.input, output=line.output, cost=line.cost, reported=line.other)
 
 
 def _in_words(total: RequestCosts) -> str:

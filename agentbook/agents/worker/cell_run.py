@@ -23,6 +23,7 @@ from agentbook.base import codec
 from agentbook.base.errors import CancelSignal, JournalUnavailable, RunEnded, Signal, Stale
 from agentbook.base.ids import CELL_CODE, new_claim_id
 from agentbook.base.settings import Settings
+from agentbook.base.usage import NO_USAGE
 from agentbook.durable.calls.code_modes import IN_CELL
 from agentbook.durable.calls.journal_services import JournalServices
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
@@ -299,7 +300,7 @@ async def ended_cell(loops: Loops, snapshot: RunSnapshot) -> EndedCell:
     place = Place(snapshot.run, snapshot.step_name, 0, step.attempt)
     deadline = loops.user.settings.append_deadline
     writer = Writer(loops.user, place, new_claim_id(), fold, deadline=deadline, redactor=loops.redactor)
-    tally = Tally(snapshot.run, None, fold, fold.below, None) if snapshot.what == "agent" else None
+    tally = Tally(snapshot.run, None, fold, NO_USAGE, None) if snapshot.what == "agent" else None
     journal = TurnJournal(writer, JournalServices(tally=lambda: tally))
     status = snapshot.status if snapshot.ended else "completed"
     return EndedCell(snapshot, journal, status, loops.user)

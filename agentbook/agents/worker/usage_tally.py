@@ -7,17 +7,15 @@ from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 
-from pydantic import JsonValue
-
 from agentbook.base.errors import HaltSignal
-from agentbook.base.usage import Spent, spent_by
+from agentbook.base.usage import Spent, Usage
 from agentbook.durable.calls.model_concurrency import ModelSlots
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Fold
-from agentbook.durable.journal.reader import FoldCache, read_fold
+from agentbook.durable.journal.records import Record, paid_usage
 from agentbook.durable.runs.budgets import Budget
-from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
-from agentbook.jetstream.client.connection import Connection
+from agentbook.durable.runs.children import usage_below
+from agentbook.durable.runs.snapshots import RunSnapshot
 
 
 class Tally:
@@ -30,7 +28,7 @@ class Tally:
         below: The usage of the run's sub-agents.
     """
 
-    def __init__(self, run: str, budget: Budget | None, fold: Fold, below: Spent, above: Tally | None) -> None:
+    def __init__(self, run: str, budget: Budget | None, fold: Fold, below: Usage, above: Tally | None) -> None:
         self.run = run
         self.budget = budget
         self.below = below
@@ -52,11 +50,12 @@ class Tally:
             for tally in tree:
                 tally._in_flight -= is_model_call
 
-    def add(self, usage: dict[str, JsonValue] | None) -> None:
-        """Add a reply's usage to the parent runs. This run's own journal already has it."""
-        for tally in self._tree():
-            if tally is not self:
-                tally.below += spent_by(usage)
+    def add(self, record: Record) -> None:
+        """Add the usage of a new record to the parent runs. This run's own fold already has it."""
+        paid = paid_usage(record)
+        if paid is not None and self._above is not None:
+            for tally in self._above._tree():
+                tally.below += paid
 
     def _tree(self) -> Iterator[Tally]:
         yield self
@@ -66,7 +65,7 @@ class Tally:
     def _check(self, *, is_model_call: bool) -> None:
         if self.budget is None:
             return
-        in_flight = Spent(model_calls=self._in_flight)
+        in_flight = Usage(model_calls=self._in_flight)
         budget = self.budget if is_model_call else replace(self.budget, max_model_calls=math.inf)
         exceeded = budget.exceeded(self.run, self._fold.spent + self.below + in_flight)
         if exceeded is not None:
@@ -89,9 +88,12 @@ class TurnBudget:
         if self._tally is None:
             fold = writer.fold
             limits = declared if run.budget is None else run.budget.over(declared)
-            below = await spent_below(writer.connection, fold)
+            # The last commit has the sub-agents of earlier turns. Those of this turn are read from their journals.
+            children = {call.intent.child for call in fold.intents.values() if call.intent and call.intent.child}
+            below = fold.below.as_usage() + await usage_below(writer.connection, children)
             above = None if self._above is None else self._above.loaded()
             self._tally = Tally(writer.place.run, limits, fold, below, above)
+            writer.on_stored = self._tally.add
         return self._tally
 
     def loaded(self) -> Tally | None:
@@ -99,16 +101,7 @@ class TurnBudget:
 
     def changed_below(self, fold: Fold) -> Spent | None:
         """Return the usage of the sub-agents if the next commit must store it."""
-        if self._tally is None or self._tally.below == fold.below:
+        if self._tally is None:
             return None
-        return self._tally.below
-
-
-async def spent_below(connection: Connection, fold: Fold) -> Spent:
-    """Sum the usage of a run's sub-agents. The run's journal has earlier turns; their journals have this turn."""
-    below = fold.below
-    for child in dict.fromkeys(call.intent.child for call in fold.intents.values() if call.intent is not None):
-        if child is not None:
-            own = await read_fold(connection, child, AGENT_STEP, None, FoldCache())
-            below += own.spent + await spent_below(connection, own)
-    return below
+        below = Spent.of(self._tally.below)
+        return None if below == fold.below else below

@@ -151,7 +151,7 @@ class BatchCard:
             parts.append(f"{tally.counts['earlier']:,} from before")
         if tally.counts["skipped"]:
             parts.append(f"{tally.counts['skipped']:,} skipped")
-        parts.append(words.spent("", tally.cost))
+        parts.append(words.spent("", tally.usage.cost))
         if tally.is_over and done < total:
             parts.append("interrupted")
         elif tally.executed >= batch.limit and done < total:

@@ -10,7 +10,7 @@ from agentbook.agents.worker.event_loops import within_run
 from agentbook.base.errors import AgentbookError
 from agentbook.base.notices import echo
 from agentbook.base.optional_libraries import ipython_display
-from agentbook.base.usage import Usage
+from agentbook.base.usage import Usage, total_usage
 from agentbook.book.reading.live_display import live_views
 from agentbook.book.run import Run
 from agentbook.book.waiting.front_end import KernelCell, front_end_of_caller
@@ -92,7 +92,7 @@ def _finish_card(run: Run) -> None:
 def _summary(blocks: list[RequestCounts], hidden: int) -> str:
     replayed = [usage for block in blocks for usage in block.replayed]
     sent = sum(block.sent for block in blocks)
-    tokens = int(sum(usage.tokens or 0 for usage in replayed))
+    tokens = total_usage(replayed).whole_tokens
     source = "from the recording" if is_replaying() else "sent"
     parts = [f"{plural(len(replayed), 'request')} replayed", f"{sent:,} {source}"]
     if len(blocks) > 1:

@@ -14,15 +14,13 @@ from pydantic import JsonValue
 from agentbook.base import codec
 from agentbook.base.errors import MissingExtra, UsageError
 from agentbook.base.ids import root_of
-from agentbook.base.usage import read_usage
 from agentbook.book.batches.comparison import BatchComparison, compare_batches, kind_of
 from agentbook.book.reading.export import LoadedRun
 from agentbook.book.run import Run, as_loaded
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.status_words import word_of
-from agentbook.history.calls import Call
+from agentbook.history.calls import Call, usage_of
 from agentbook.history.exchanges import by_answer, by_message, is_follow_up
-from agentbook.history.totals import paid_usage
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.models.plain_values import MAX_CELLS, of_stored
 from agentbook.views import tables, words
@@ -78,11 +76,11 @@ class _Outline:
 
     @property
     def tokens(self) -> float | None:
-        return read_usage(paid_usage(self.calls)).tokens
+        return usage_of(self.calls).tokens
 
     @property
     def cost(self) -> float | None:
-        return read_usage(paid_usage(self.calls)).cost
+        return usage_of(self.calls).cost
 
     @property
     def totals(self) -> str:

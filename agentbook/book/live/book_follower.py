@@ -16,20 +16,20 @@ from pydantic import JsonValue
 
 from agentbook.base.errors import AgentbookError, JournalError
 from agentbook.base.ids import root_of
+from agentbook.base.usage import NO_USAGE, Usage, total_usage
 from agentbook.book import Book
 from agentbook.book.live.dashboard_runs import DashboardRuns, has_row
 from agentbook.book.live.followers import CONNECTION_SECONDS, report, trouble_of
 from agentbook.book.reading.live_facts import asks_of
 from agentbook.book.reading.outcome import newest_answer, resting, turns_of
 from agentbook.book.reading.progress import REFRESH_SECONDS
-from agentbook.durable.journal.records import decode
+from agentbook.durable.journal.records import decode, paid_usage
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
 from agentbook.durable.runs.run_index import IndexEntry
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.streams import JOURNAL, RUNS
 from agentbook.views import markdown
-from agentbook.views.costs import tokens
 from agentbook.views.dashboard import Dashboard, RunLine, RunQuery, dashboard, in_one_line, line_of
 
 log = logging.getLogger(__name__)
@@ -40,11 +40,11 @@ _ASKS_SHARE = 20  # rereading pending requests takes at most a twentieth of the 
 
 
 class _TokenCount(NamedTuple):
-    """A run's tokens up to the record `last_seq`, counted when its snapshot had the sequence `snapshot_seq`."""
+    """A run's usage up to the record `last_seq`, counted when its snapshot had the sequence `snapshot_seq`."""
 
     snapshot_seq: int = 0
     last_seq: int = 0
-    tokens: int | None = None
+    usage: Usage = NO_USAGE
 
 
 class LiveRuns:
@@ -323,9 +323,9 @@ class LiveRuns:
                 for child in children_in([record]):  # its snapshot may be in a segment that has not been read
                     self._children.setdefault(root_of(run), set()).add(child)
                     self._changed.set()
-                more = tokens(record)
-                if more is not None:
-                    total = (total or 0) + more
+                paid = paid_usage(record)
+                if paid is not None:
+                    total += paid
         snapshot = self._runs.get(run)
         if snapshot is not None and snapshot.driver == "cell" and "agent" in snapshot.labels:
             turns = await turns_of(connection, snapshot)
@@ -337,6 +337,5 @@ class LiveRuns:
         return [run, *self._children.get(run, ())]
 
     def _total(self, run: str) -> int | None:
-        amounts = [self._counted[member].tokens for member in self._family(run) if member in self._counted]
-        known = [amount for amount in amounts if amount is not None]
-        return sum(known) if known else None
+        counted = (self._counted[member].usage for member in self._family(run) if member in self._counted)
+        return total_usage(counted).whole_tokens

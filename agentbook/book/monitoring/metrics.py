@@ -20,11 +20,10 @@ from pydantic import BaseModel, ValidationError
 
 from agentbook.base.errors import AgentbookError, JournalError, JournalUnavailable
 from agentbook.base.notices import notify
-from agentbook.base.usage import read_usage
 from agentbook.book.monitoring.diagnosis import COUNTED
 from agentbook.book.runtime.core import Core
 from agentbook.durable.journal.fenced_writer import TAKEOVER
-from agentbook.durable.journal.records import decode, model_paid_by, usage_in
+from agentbook.durable.journal.records import decode, model_in, paid_usage
 from agentbook.durable.runs.consumer import SERVER_ERRORS
 from agentbook.durable.runs.liveness import Holder, ask_holder
 from agentbook.durable.runs.pending import ASKING, WaitingKind, waiting_in, waits_unannounced
@@ -79,13 +78,11 @@ class _Totals(BaseModel):
     def add(self, stored: Stored) -> None:
         self.upto = stored.seq
         self.takeovers += TAKEOVER.encode() in stored.block
-        if b'"usage"' not in stored.data:  # most records need no decoding
-            return
         record = decode(stored.data, stored.seq)
-        model = model_paid_by(record)
-        if model is None:
+        usage = paid_usage(record)
+        if usage is None:
             return
-        usage = read_usage(usage_in(record))
+        model = model_in(record) or "other"
         if model not in self.models and len(self.models) >= _MAX_MODELS:
             model = "other"
         totals = self.models.setdefault(model, {})

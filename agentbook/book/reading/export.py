@@ -21,7 +21,6 @@ from agentbook.base.errors import ConfigError, JournalError, MissingExtra, RunNo
 from agentbook.base.file_writing import FileKind
 from agentbook.base.ids import FORMAT_VERSION, check_any_run_id, other_format
 from agentbook.base.state.values import Objects, StoredValue, Values, parts_of
-from agentbook.base.usage import read_usage
 from agentbook.book.reading.live_display import LiveDisplay
 from agentbook.book.reading.outcome import RunInfo, info_of
 from agentbook.book.reading.recorded_state import RecordedState
@@ -512,7 +511,6 @@ def _rows(timeline: Timeline) -> Iterator[dict[str, object]]:
     for event in history.events:
         record = event.record
         process = history.process_of(event.claim)
-        tokens = read_usage(event.usage).tokens
         values = (getattr(record, field) for field in _VALUES if field in record.model_fields_set)
         row: dict[str, object] = {
             "seq": record.seq,
@@ -527,7 +525,7 @@ def _rows(timeline: Timeline) -> Iterator[dict[str, object]]:
             "name": event.name or getattr(record, "name", None),
             "declared": event.replay,
             "ms": event.ms,
-            "tokens": None if tokens is None else int(tokens),
+            "tokens": event.usage.whole_tokens if event.usage else None,
             "replayed": 0,
             "process": None,
             "claim": event.claim,

@@ -27,17 +27,15 @@ from agentbook.base.errors import (
     ToolError,
 )
 from agentbook.base.halt_messages import describe_unknown
-from agentbook.base.ids import AGENT_STEP, OPENING
-from agentbook.base.usage import Spent
+from agentbook.base.ids import OPENING
 from agentbook.durable.journal.check import CheckReport, combined
 from agentbook.durable.journal.effect_ledger import audit_keys
 from agentbook.durable.journal.error_locations import place_in_user_code
-from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.payloads import filled
 from agentbook.durable.journal.reader import FoldCache, audit, read_fold, read_journal
 from agentbook.durable.journal.records import Commit, InputPlaced, Record, Wait
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.children import children_in, rollback_summaries
+from agentbook.durable.runs.children import children_in, rollback_summaries, usage_below
 from agentbook.durable.runs.control import refuse_suspended
 from agentbook.durable.runs.dispatching import halts_of, raise_at_bound
 from agentbook.durable.runs.inputs import queued
@@ -46,10 +44,9 @@ from agentbook.durable.runs.pending import Waiting, asked_by, questions_of, wait
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.status_words import INTERRUPTED, word_of
 from agentbook.durable.runs.storage import Read, output_of
-from agentbook.history.calls import Call
+from agentbook.history.calls import Call, usage_of
 from agentbook.history.run_history import History
 from agentbook.history.stored_calls import positions_in, show_positions, with_positions
-from agentbook.history.totals import paid_usage
 from agentbook.jetstream.client.connection import Connection
 from agentbook.views.untrusted_text import gist
 from agentbook.views.words import FOR_CALLER, NEEDS_ANSWER, left_to_check, waiting, waits_for
@@ -203,25 +200,16 @@ async def figures_of(connection: Connection, runs: Sequence[str], *, values: boo
         with storage.unless_unreadable(name), suppress(RunEnded, RunNotFound, LookupError):
             run = (await storage.require(connection, name)).snapshot
             fold = await storage.fold_of(connection, run)
-            spent = await _spent_in_tree(connection, fold)
-            tokens = int(spent.tokens) if spent.tokens_untold < spent.model_calls else None
-            cost = spent.cost if spent.cost_untold < spent.model_calls else None
+            usage = fold.spent + await usage_below(connection, fold.children)
             if not values:
-                found[name] = RunFigures(tokens, cost)
+                found[name] = RunFigures(usage.whole_tokens, usage.cost)
                 continue
             with_input = await storage.with_input(connection, run)
-            found[name] = RunFigures(tokens, cost, codec.plain(with_input.input))
+            found[name] = RunFigures(usage.whole_tokens, usage.cost, codec.plain(with_input.input))
             if resting(run) or run.status == "completed":
                 read = newest_answer if resting(run) else output_of
                 found[name] = found[name]._replace(answer=await read(connection, run, codec.plain))
     return [found.get(name, RunFigures()) for name in runs]
-
-
-async def _spent_in_tree(connection: Connection, fold: Fold) -> Spent:
-    spent = fold.spent
-    for child in fold.children:
-        spent += await _spent_in_tree(connection, await read_fold(connection, child, AGENT_STEP, None, FoldCache()))
-    return spent
 
 
 def summary(waiting: Waiting, limit: int) -> str:
@@ -418,7 +406,7 @@ def result_of(output: object, history: History, calls: Sequence[Call], turns: in
     counts = Counter(origin for call in work for origin in call.origins.values())
     return RunResult(
         output=output,
-        usage=paid_usage(calls),
+        usage=dict(usage_of(calls).reported),
         turns=turns,
         duration=history.totals.seconds,
         ran=counts["ran"] + counts["ran again"] + counts["continued"],

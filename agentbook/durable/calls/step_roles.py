@@ -28,7 +28,6 @@ class TallyPort(Protocol):
     """Checks the spending of a run and its ancestors against their budgets (`agents/worker/usage_tally.py`)."""
 
     def request(self, *, is_model_call: bool = True) -> AbstractContextManager[None]: ...
-    def add(self, usage: dict[str, JsonValue] | None) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -152,6 +152,7 @@ class Writer:
         ended_by: the signal that ended this writer. Every later append raises it again.
         host: the id of the book that hosts the code of a paused run, or "".
         before_call: set in a dry run, where it never returns. Await it, with a name and a key, before any call starts.
+        on_stored: called with each record that this writer has stored.
     """
 
     def __init__(
@@ -175,6 +176,7 @@ class Writer:
         self.ended_by: Signal | None = None
         self.host = ""
         self.before_call: Callable[[str, str], Awaitable[None]] | None = None
+        self.on_stored: Callable[[Record], None] | None = None
         self.clock = connection.clock
         self._connection = connection
         self._subject = connection.names.journal(place.run, place.step)
@@ -510,6 +512,8 @@ class Writer:
             announce(self.place.run, self.fold.redacted, stored.redacted)
         # Only now does the record count, and move `tail`. So the fold never has more than a successor would read.
         self.fold.add(stored, len(pending.data))
+        if self.on_stored is not None:
+            self.on_stored(stored)
         if self._folded is not None:
             self._folded.set()
         if pending.n == 0:

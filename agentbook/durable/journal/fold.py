@@ -21,7 +21,7 @@ from pydantic import JsonValue
 
 from agentbook.base import codec
 from agentbook.base.ids import call_key, step_key
-from agentbook.base.usage import Spent, spent_by
+from agentbook.base.usage import NO_USAGE, Spent, Usage
 from agentbook.durable.journal.checkpoints import StoredState, restore, store
 from agentbook.durable.journal.model_requests import RequestPart, packed, references_to
 from agentbook.durable.journal.records import (
@@ -58,6 +58,7 @@ from agentbook.durable.journal.records import (
     ToolResult,
     WithRequest,
     merged_redactions,
+    paid_usage,
 )
 from agentbook.durable.journal.state_fold import NO_STATE, StateFold
 
@@ -139,7 +140,7 @@ class Fold:
     child_claims: Counter[str] = field(default_factory=Counter[str], compare=False)
     sources: dict[str, str] = field(default_factory=dict[str, str])
     facts: Facts = field(default_factory=lambda: Facts())
-    spent: Spent = field(default_factory=Spent)
+    spent: Usage = NO_USAGE
     below: Spent = field(default_factory=Spent)
     purged: bool = False
     replaced: bool = False
@@ -216,6 +217,9 @@ class Fold:
         self.bytes_since_memo += size + _READ_OVERHEAD
         self.claims_in_row = self._claims_in_row(record)
         self.run_state = self.run_state.after(record)
+        paid = paid_usage(record)
+        if paid is not None:
+            self.spent += paid
         closed_by = self.closed_by
         if record.kind in FENCING:
             self.fence = record.claim
@@ -239,8 +243,6 @@ class Fold:
         if type(record) is StepValue and record.role is not None:
             self._note_parts(record)
             self._note_values(record)
-            if record.role.kind == "model" and record.source is None:
-                self.spent += spent_by(record.role.usage)
         elif type(record) is StepAttempt and (record.child or self.intents):
             self._note_owner(record)
 
@@ -267,8 +269,6 @@ class Fold:
             case FailedRequest():
                 self._note_parts(record)
                 past.failed.append(record)
-                if record.response is not None:
-                    self.spent += spent_by(record.usage)
             case ToolIntent():
                 self._add_intent(record, past)
             case ToolPartial():
@@ -295,9 +295,7 @@ class Fold:
 
     def _add_response(self, record: ModelResponse, past: PastAttempt) -> None:
         past.calls[record.position] = record
-        if record.source is None:
-            self.spent += spent_by(record.usage)
-        else:
+        if record.source is not None:
             key = call_key(record.run, record.step, record.iteration, record.position)
             self.sources[key] = record.source
         self._note_parts(record)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any, cast
 
 from pydantic import TypeAdapter
@@ -17,12 +17,12 @@ from pydantic_core import from_json, to_json
 
 from agentbook.base import codec
 from agentbook.base.errors import JournalError
-from agentbook.base.usage import Spent
+from agentbook.base.usage import Spent, Usage
 from agentbook.durable.journal.fold import Facts, Fold, PastAttempt, PastCall
 from agentbook.durable.journal.records import ModelResponse, Record, from_fields
 from agentbook.durable.journal.state_fold import NO_STATE, StateFold
 
-VERSION = 2
+VERSION = 3
 
 _SMALLEST_COMPRESSED = 64 * 1024
 
@@ -111,7 +111,7 @@ def _dump(fold: Fold) -> Json:
         "holder": _record(fold.holder),
         "closed_by": _record(fold.closed_by),
         "advancing": _record(fold.last_commit),
-        "spent": fold.spent.model_dump(),
+        "spent": asdict(fold.spent),
         "below": fold.below.model_dump(),
         "stood_on": sorted(fold.facts.pinned_errors),
         "retried": list(fold.facts.retried.items()),
@@ -156,7 +156,7 @@ def _load(stored: Json) -> Fold:
         step_owners={intent.key: intent for intent in map(_as_record, stored["step_owners"])},
         children=set(stored["children"]),
         run_state=_RUN_STATE.validate_python(stored["run_state"]) if stored.get("run_state") else NO_STATE,
-        spent=Spent.model_validate(stored["spent"]),
+        spent=Usage(**stored["spent"]),
         below=Spent.model_validate(stored["below"]),
         facts=facts,
     )

@@ -19,7 +19,7 @@ from agentbook.base.errors import FormatVersion, JournalError, StepMismatch, Val
 from agentbook.base.halt_messages import WithoutMessages
 from agentbook.base.ids import FORMAT_VERSION, other_format
 from agentbook.base.state.values import Changes, Values
-from agentbook.base.usage import Spent
+from agentbook.base.usage import Spent, Usage, read_usage
 
 Replay = Literal["safe", "unsafe"]
 OnUnknown = Literal["ask", "refuse", "tell_model", "halt"]
@@ -914,19 +914,25 @@ FENCING = ("claim", "resolution", "step.ruling", "step.skipped", "key.revoked", 
 """The record kinds that may carry a new claim id, which fences all earlier writers of the journal."""
 
 
-def usage_in(record: Record) -> dict[str, JsonValue] | None:
-    """Return the model usage that a record holds, or None."""
-    if isinstance(record, StepValue):
-        return None if record.role is None else record.role.usage
-    return record.usage if isinstance(record, ModelResponse | FailedRequest) else None
+def paid_usage(record: Record) -> Usage | None:
+    """Return what a record adds to the usage of its run, or None. Every total, and every budget, follows this rule.
+
+    A reply counts, also a truncated one. A failed request reports nothing, and a reply with a `source` is free, because
+    no model was asked for it.
+    """
+    if record.kind == "model" and record.source is None:
+        return read_usage(record.usage)
+    if record.kind == "model.failed" and record.response is not None:
+        return read_usage(record.usage)
+    if record.kind == "step.value" and record.source is None and record.role and record.role.kind == "model":
+        return read_usage(record.role.usage)
+    return None
 
 
-def model_paid_by(record: Record) -> str | None:
-    """Return the model whose request a record holds, or None. Recorded and forked responses are free."""
+def model_in(record: Record) -> str | None:
+    """Return the name of the model whose reply or failure a record holds, or None."""
     match record:
-        case ModelResponse(source=None, model=model) | FailedRequest(model=model):
-            return model
-        case StepValue(source=None, role=Role(kind="model", name=model)):
+        case ModelResponse(model=model) | FailedRequest(model=model) | StepValue(role=Role(kind="model", name=model)):
             return model
         case _:
             return None

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from agentbook.base.errors import ConfigError
-from agentbook.base.usage import Spent
+from agentbook.base.usage import Usage
 from agentbook.durable.journal.records import Overrun
 
 BUDGET_BOUNDS = ("max_tokens", "max_cost", "max_model_calls")
@@ -58,7 +58,7 @@ class Budget:
             return self
         return self._with(other, lambda own, theirs: max(own or 0, theirs or 0) or None)
 
-    def exceeded(self, run: str, spent: Spent) -> tuple[Overrun, str] | None:
+    def exceeded(self, run: str, spent: Usage) -> tuple[Overrun, str] | None:
         """Return the first limit that another request would exceed, with a message, or None.
 
         Args:
@@ -71,8 +71,8 @@ class Budget:
             message = f"max_model_calls of run {run} is {_format_number(limit)}, and it has made {calls:,} model calls"
             return Overrun(run=run, bound="max_model_calls", limit=limit, reached=calls), message
         for bound, limit, reached, unreported in (
-            ("max_tokens", self.max_tokens, spent.tokens, spent.tokens_untold),
-            ("max_cost", self.max_cost, spent.cost, spent.cost_untold),
+            ("max_tokens", self.max_tokens, spent.tokens or 0, spent.tokens_untold),
+            ("max_cost", self.max_cost, spent.cost or 0, spent.cost_untold),
         ):
             if limit is None or limit == math.inf:
                 continue

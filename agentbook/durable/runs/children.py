@@ -8,7 +8,8 @@ from functools import partial
 
 from agentbook.base.errors import JournalError, RunCancelledError, RunEnded
 from agentbook.base.ids import call_position
-from agentbook.durable.journal.reader import look_at_fold, read_journal
+from agentbook.base.usage import NO_USAGE, Usage
+from agentbook.durable.journal.reader import FoldCache, look_at_fold, read_fold, read_journal
 from agentbook.durable.journal.records import Record, StepAttempt, ToolIntent
 from agentbook.durable.journal.saga_compensation import RollbackSummary, summarize
 from agentbook.durable.runs import storage
@@ -120,6 +121,15 @@ async def rollback_summaries(
     for child in children_in(records):
         summaries += await rollback_summaries(connection, child, position=position_of(subjects[child]))
     return summaries
+
+
+async def usage_below(connection: Connection, children: Iterable[str]) -> Usage:
+    """Sum the usage of some sub-agents and of their own sub-agents, at every depth."""
+    usage = NO_USAGE
+    for child in sorted(children):  # in a fixed order, because a sum of floats depends on it
+        fold = await read_fold(connection, child, AGENT_STEP, None, FoldCache())
+        usage += fold.spent + await usage_below(connection, fold.children)
+    return usage
 
 
 def children_in(records: Iterable[Record]) -> list[str]:

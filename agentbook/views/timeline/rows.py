@@ -25,6 +25,7 @@ from agentbook.durable.journal.records import (
     SagaCompensated,
     SagaFailed,
     StepRuling,
+    StepValue,
     Stopped,
     Timer,
 )
@@ -120,10 +121,11 @@ def call_row(call: Call) -> Row:
 def _label(call: Call) -> str:
     arguments = call.start.value if call.start else None
     first = call.events[0]
+    role = first.record.role if isinstance(first.record, StepValue) else None
     if call.child is not None:
         return f"sub-agent {words.call(call.name, arguments, excerpts_of(call))}"
     match call.kind:
-        case "model" if is_auxiliary(first.usage):
+        case "model" if role is not None and is_auxiliary(role.usage):
             return f"request to {visible(call.name)}"
         case "model" if call.name.endswith(RECORDED):
             return f"model{RECORDED}"

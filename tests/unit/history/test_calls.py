@@ -90,7 +90,8 @@ def test_a_step_stays_one_call_through_an_unknown_outcome_and_its_resolution():
 
 def test_a_model_call_counts_the_usage_of_a_truncated_reply_and_is_named_after_the_model_that_answered():
     story = claimed()
-    cut = FailedRequest(position=0, model="first", error=BOOM, retriable=True, usage={"output_tokens": 9}, ms=1)
+    reply = {"response": {"text": "trunc"}, "usage": {"output_tokens": 9}}
+    cut = FailedRequest(position=0, model="first", error=BOOM, retriable=True, ms=1, **reply)
     story.add(cut)
     story.model(0)
     (call,) = History(story.records).calls

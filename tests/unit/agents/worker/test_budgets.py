@@ -6,7 +6,7 @@ import pytest
 
 from agentbook import Budget
 from agentbook.base.errors import ConfigError, LimitReached
-from agentbook.base.usage import Spent, spent_by
+from agentbook.base.usage import Spent, Usage, read_usage
 from agentbook.durable.journal.records import Overrun
 from agentbook.durable.runs.limits import bounds_in
 from agentbook.durable.runs.snapshots import RunSnapshot, StepSnapshot
@@ -23,10 +23,10 @@ from agentbook.durable.runs.snapshots import RunSnapshot, StepSnapshot
     ],
 )
 def test_usage_comes_from_the_models_report(usage, spent):
-    assert spent_by(usage) == Spent(model_calls=1, **spent)
+    assert Spent.of(read_usage(usage)) == Spent(model_calls=1, **spent)
 
 
-SPENT = Spent(model_calls=3, tokens=1240, cost=0.5123)
+SPENT = Usage(model_calls=3, tokens=1240, cost=0.5123)
 
 
 @pytest.mark.parametrize(
@@ -50,14 +50,14 @@ def test_a_budget_allows_exactly_its_limit():
 
 
 def test_unknown_usage_does_not_count_as_within_budget():
-    over, told = Budget(max_cost=1).exceeded("r", Spent(model_calls=3, cost=0.1, cost_untold=2))
+    over, told = Budget(max_cost=1).exceeded("r", Usage(model_calls=3, cost=0.1, cost_untold=2))
     assert over == Overrun(run="r", bound="max_cost", limit=1)
     assert "2 of 3 responses" in told
     halted = str(LimitReached("r", told, over.bound, over.limit, over.reached, over.run))
     assert ".resume(max_cost=float('inf'), max_model_calls=…)" in halted
     assert ".resume(max_cost=…)" not in halted
-    assert Budget(max_tokens=10).exceeded("r", Spent(model_calls=3, cost_untold=2)) is None
-    assert Budget(max_cost=math.inf).exceeded("r", Spent(model_calls=3, cost_untold=2)) is None
+    assert Budget(max_tokens=10).exceeded("r", Usage(model_calls=3, cost_untold=2)) is None
+    assert Budget(max_cost=math.inf).exceeded("r", Usage(model_calls=3, cost_untold=2)) is None
 
 
 def test_omitted_limits_are_kept_and_attaching_never_lowers_one():

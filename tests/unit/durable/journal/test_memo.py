@@ -315,10 +315,10 @@ def test_memo_keeps_a_retry_override_after_the_step_fails_again():
 @pytest.mark.parametrize(
     "stored",
     [
-        {"v": 2, "upto": 3, "claim": "c", "n": 0},
-        {"v": 2, "upto": 3, "claim": "c", "n": 0, "fold": None},
-        {"v": 2, "upto": 3, "claim": "c", "n": 0, "fold": {}},
-        {"v": 2, "upto": 3, "claim": "c", "n": 0, "fold": {"intents": 7}},
+        {"v": fold_cache.VERSION, "upto": 3, "claim": "c", "n": 0},
+        {"v": fold_cache.VERSION, "upto": 3, "claim": "c", "n": 0, "fold": None},
+        {"v": fold_cache.VERSION, "upto": 3, "claim": "c", "n": 0, "fold": {}},
+        {"v": fold_cache.VERSION, "upto": 3, "claim": "c", "n": 0, "fold": {"intents": 7}},
     ],
 )
 def test_unreadable_memo_is_ignored(stored):
@@ -333,8 +333,8 @@ def test_malformed_memo_is_ignored(stored):
 def test_memo_of_another_version_is_ignored():
     written = fold_cache.Memo(1, "c", 0, Fold()).encode()
     assert fold_cache.parse(written) is not None
-    for version in (1, 3):
-        assert fold_cache.parse(written.replace(b'"v":2', b'"v":%d' % version)) is None
+    for version in (2, 4):
+        assert fold_cache.parse(written.replace(b'"v":3', b'"v":%d' % version)) is None
 
 
 def test_waiting_runs_do_not_evict_active_runs_from_the_cache():
