@@ -14,6 +14,7 @@ from agentbook.base.state.folders import without_internal
 from agentbook.base.state.values import Changes, StoredValue
 from agentbook.base.usage import Usage, total_usage
 from agentbook.durable.journal.records import (
+    CallReport,
     ErrorInfo,
     Finding,
     InputPlaced,
@@ -23,7 +24,6 @@ from agentbook.durable.journal.records import (
     Role,
     StepValue,
     ToolIntent,
-    ToolResult,
     WithRequest,
 )
 from agentbook.history.model_activity import NO_ACTIVITY, Activity, activity_in
@@ -145,14 +145,20 @@ class Event:
         return self.call.kind if self.call else None
 
     @property
+    def report(self) -> CallReport:
+        """What the call reported besides its outcome. It is empty unless this event ends a tool call or a step."""
+        record = (self.reuses or self).record
+        return record if isinstance(record, CallReport) else CallReport()
+
+    @property
     def printed(self) -> str:
         """The text that the call printed, if this event ends the call."""
-        return getattr((self.reuses or self).record, "printed", "")
+        return self.report.printed
 
     @property
     def shown(self) -> list[JsonValue]:
         """The serialized values that the call displayed for the user, if this event ends the call."""
-        shown: JsonValue = getattr((self.reuses or self).record, "shown", None)
+        shown = self.report.shown
         if isinstance(shown, list):
             return shown
         return [shown] if shown else []
@@ -160,10 +166,7 @@ class Event:
     @property
     def changed(self) -> Changes:
         """What the call changed in its run's state, if this event ends the call."""
-        record = (self.reuses or self).record
-        if isinstance(record, ToolResult | StepValue):
-            return record.changed or {}
-        return {}
+        return self.report.changed or {}
 
     @property
     def activity(self) -> Activity:
@@ -387,8 +390,7 @@ class Call:
     @property
     def kept(self) -> Finding | None:
         """``changed`` or ``fails`` if a try ran this read again, and recorded the earlier result all the same."""
-        record = self.end.record if self.end else None
-        return record.kept if isinstance(record, ToolResult | StepValue) else None
+        return self.end.report.kept if self.end else None
 
     @property
     def uses_state(self) -> bool:

@@ -201,7 +201,7 @@ def use_of(found: OriginalCall) -> Use:
     elif found.error is not None:
         error = ToolError(found.error.type, found.error.message)
     value = codec.decode(found.value) if found.source == EDITED else codec.Encoded(found.value)
-    return Use(value, error, found.source, found.ended, found.printed, found.shown, found.changed)
+    return Use(value, error, found.source, found.ended, found.filled())
 
 
 def _answered_in_turn(fold: Fold, place: Place) -> dict[str, str]:

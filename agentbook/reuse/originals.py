@@ -17,11 +17,14 @@ from agentbook.base import codec
 from agentbook.base.codec import schemas
 from agentbook.base.errors import ConfigError, UsageError
 from agentbook.base.ids import call_key, outside_key, root_of, run_of
-from agentbook.base.state.values import Changes, StoredValue
+from agentbook.base.state.values import StoredValue
 from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal.approval_requests import changed_arguments, key_of_approval, subject_of_approval
 from agentbook.durable.journal.records import (
+    NOT_COPIED,
+    REPORT_FIELDS,
     Answer,
+    CallReport,
     ErrorInfo,
     InputPlaced,
     ModelResponse,
@@ -49,7 +52,7 @@ _CANCELLED = ("Cancelled", "CancelledError", "Stopped")
 _PLACE_MARKS = {"question": "?", "sleep": "~", "input": "+"}
 
 
-class OriginalCall(BaseModel):
+class OriginalCall(CallReport, BaseModel):
     """One call of the original.
 
     Attributes:
@@ -58,7 +61,6 @@ class OriginalCall(BaseModel):
         ended: the sequence of its outcome.
         input: a tool's arguments if they are short, for the card of a call that the fork holds.
         changes: the arguments that a reviewer replaced.
-        changed: what it changed in the run's state.
         state: ``open`` if it has no outcome that a fork may use. A sub-agent is open, because it is entered. A question
             that timed out is ``unknown``.
     """
@@ -77,9 +79,6 @@ class OriginalCall(BaseModel):
     value: JsonValue = None
     error: ErrorInfo | None = None
     raised: JsonValue = None
-    printed: str = ""
-    shown: list[JsonValue] = []
-    changed: Changes | None = None
 
 
 class OriginalStop(BaseModel):
@@ -231,14 +230,8 @@ def _usable(calls: Sequence[Call], path: Sequence[Call]) -> list[Call]:
 
 def _as_point(call: OriginalCall, value: list[JsonValue]) -> OriginalCall:
     """Clear the outcome of the call at a fork's point, or replace it with the user's value."""
-    fields: dict[str, object] = {
-        "state": "open",
-        "error": None,
-        "raised": None,
-        "changes": {},
-        "printed": "",
-        "shown": [],
-    }
+    fields: dict[str, object] = {"state": "open", "error": None, "raised": None, "changes": {}}
+    fields |= {name: getattr(CallReport, name) for name in REPORT_FIELDS if name != "changed"}
     if value:
         fields.update(state="known", source=EDITED, value=value[0])
     return call.model_copy(update=fields)
@@ -384,9 +377,9 @@ def frozen_call(call: Call, calls: Sequence[Call]) -> OriginalCall:
         frozen.error = end.error
         frozen.raised = getattr(end.record, "raised", None)
     if end is not None and frozen.state == "known":
-        frozen.printed = end.printed
-        frozen.shown = end.shown
-        frozen.changed = end.changed or None
+        for name, reported in end.report.filled().items():
+            if name not in NOT_COPIED:
+                setattr(frozen, name, reported)
     return frozen
 
 

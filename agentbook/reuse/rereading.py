@@ -31,17 +31,14 @@ class Comparison:
 
     def frozen(self, now: Use, redactor: Redactor) -> OriginalCall:
         """Return the read's new outcome as the journal would record it."""
-        fields: dict[str, JsonValue] = {
-            "value": codec.encode(now.value),
-            "printed": now.printed,
-            "shown": list(now.shown),
-        }
+        fields: dict[str, JsonValue] = {"value": codec.encode(now.value), **now.report}
+        changed = fields.pop("changed", None)  # it holds models, which the redactor cannot read
         if now.error is not None:
             fields["error"] = error_info(now.error).model_dump(include={"type", "message"})
             fields["raised"] = error_to_stored(now.error) if self._is_step else None
         identity = self._recorded.model_dump(include={"source", "place", "signature"})
         redacted = cast("dict[str, JsonValue]", redactor.value(fields))
-        return OriginalCall.model_validate({**identity, **redacted, "changed": now.changed or None})
+        return OriginalCall.model_validate({**identity, **redacted, "changed": changed})
 
     def is_same(self, now: OriginalCall) -> bool:
         return self._is_equal(now, self._recorded)

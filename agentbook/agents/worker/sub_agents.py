@@ -273,7 +273,7 @@ class SubAgents:
         state = (await storage.fold_of(connection, child)).run_state
         output = CallOutput.current()
         assert output is not None, "the sub-agent's call is running"
-        output.changed = changes_between(state.initial, state.values)
+        output.report["changed"] = changes_between(state.initial, state.values)
         return result
 
     async def _drive(

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Sequence
-from typing import Self
+from collections.abc import Callable, Mapping
+from typing import Any, Self
 
 from pydantic import JsonValue
 from pydantic_core import to_json
 
 from agentbook.base import codec
 from agentbook.base.errors import ValueNotJournalable
-from agentbook.base.state.values import Changes
 from agentbook.durable.calls.call_previews import PreviewPort
 from agentbook.durable.calls.scopes import Scope
-from agentbook.durable.journal.records import Finding
 from agentbook.durable.journal.redaction import Redactor
 
 log = logging.getLogger(__name__)
@@ -41,8 +39,7 @@ class CallOutput(Scope):
     Attributes:
         in_cell: True if a notebook cell is waiting for the call, and so displays its output too.
         on_end: functions to call before this call ends, while they can still add output.
-        changed: what the call has changed in its run's state. Only a return or an error of a model's code keeps it.
-        kept: as in `ToolResult`.
+        report: the call's fields of `CallReport`, by name, other than its text and its displayed values.
     """
 
     __slots__ = (
@@ -55,10 +52,9 @@ class CallOutput(Scope):
         "_redactor",
         "_text",
         "_values",
-        "changed",
         "in_cell",
-        "kept",
         "on_end",
+        "report",
     )
 
     def __init__(
@@ -67,8 +63,7 @@ class CallOutput(Scope):
         self._previews = previews
         self._call = call
         self.in_cell = in_cell
-        self.changed: Changes | None = None
-        self.kept: Finding | None = None
+        self.report: dict[str, Any] = {}
         self.on_end: list[Callable[[], None]] = []
         self._redactor = redactor
         self._text = ""
@@ -104,10 +99,6 @@ class CallOutput(Scope):
     def is_open(self) -> bool:
         """True until the call ends."""
         return self._open
-
-    @property
-    def is_empty(self) -> bool:
-        return not (self._text or self._values or self._omitted or self.kept)
 
     def write(self, text: str) -> None:
         self.preview(text)
@@ -149,14 +140,15 @@ class CallOutput(Scope):
     def has_displayed(self, value: object) -> bool:
         return any(value is displayed for displayed in self._displayed)
 
-    def restore(self, printed: str, shown: Sequence[JsonValue]) -> None:
-        """Add the stored output of another call, which is already serialized and within the limits."""
-        self._text += printed
-        self._values += shown
+    def restore(self, report: Mapping[str, Any]) -> None:
+        """Add the stored report of another call, which is already serialized and within the limits."""
+        self.report.update(report)
+        self._text += self.report.pop("printed", "")
+        self._values += self.report.pop("shown", [])
 
-    def fields(self, result: JsonValue = None) -> dict[str, JsonValue]:
+    def fields(self, result: JsonValue = None) -> dict[str, Any]:
         """Return the fields for the call's last record. Displayed objects that `result` also holds are left out."""
-        fields: dict[str, JsonValue] = {"kept": self.kept} if self.kept else {}
+        fields = {name: value for name, value in self.report.items() if value}
         if self._text:
             self._text = _COLOURS.sub("", self._text).replace("\r\n", "\n")
             self._truncate()

@@ -206,7 +206,7 @@ class StateScope(Scope):
                 raise OutcomeUnknown(f"{RETURNED_BUT}{error}. {UNCHANGED}") from error
             raise UsageError(f"{error}. {UNCHANGED}") from error
         await trust.mark_values(self.writer.connection, changes)
-        self._output.changed = changes
+        self._output.report["changed"] = changes
 
     def _changes(self) -> tuple[Changes, Objects]:
         after, packed = self.state.after()

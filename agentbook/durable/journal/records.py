@@ -6,6 +6,7 @@ stored format and never change.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any, ClassVar, Literal, Self, cast, get_args
@@ -151,6 +152,35 @@ class CallCode(Part, frozen=True):
     made_by: str
     read_only: bool = False
     takes_key: bool = False
+
+
+class CallReport:
+    """What a tool or step has reported besides its value or error. `CallOutput` collects it, and omits empty fields.
+
+    These are fields of `ToolResult`, `StepValue` and `StepError`, and of the calls that a fork or a try copies. The
+    class is no model itself, because the records are frozen and the copies are not.
+
+    Attributes:
+        printed: the call's text output. Replay ignores it.
+        shown: the values that the call has displayed. Replay ignores them.
+        changed: what the call has changed in its run's state. A step that raises an error changes nothing.
+        kept: set if a read gave another outcome than in an earlier try, and the record has that earlier one.
+    """
+
+    printed: str = ""
+    shown: JsonValue = None
+    changed: Changes | None = None
+    kept: Finding | None = None
+
+    def filled(self) -> dict[str, Any]:
+        """Return those of these fields that are not empty."""
+        return {name: getattr(self, name) for name in REPORT_FIELDS if getattr(self, name)}
+
+
+REPORT_FIELDS = tuple(inspect.get_annotations(CallReport))
+
+NOT_COPIED = frozenset({"kept"})
+"""The fields of `CallReport` that are true of one execution only, so that a fork or a try leaves them out."""
 
 
 class Role(Part, frozen=True):
@@ -388,11 +418,8 @@ class _Outcome(Envelope, frozen=True):
         return self
 
 
-class ToolResult(_Outcome, frozen=True):
-    """A tool call has ended. Replay ignores its text output, `printed`, and its displayed values, `shown`.
-
-    `kept` is set if a read gave another outcome than in an earlier try, and the record has that earlier one.
-    """
+class ToolResult(CallReport, _Outcome, frozen=True):
+    """A tool call has ended."""
 
     one_of: ClassVar[tuple[str, ...]] = ("output", "error", "interrupted", "reused")
 
@@ -404,10 +431,6 @@ class ToolResult(_Outcome, frozen=True):
     interrupted: Interruption | None = None
     reused: int | None = None
     ms: float = 0.0
-    printed: str = ""
-    shown: JsonValue = None
-    changed: Changes | None = None
-    kept: Finding | None = None
 
 
 class InputPlaced(Envelope, frozen=True):
@@ -529,13 +552,12 @@ class StepStarted(_StepRecord, frozen=True):
     input: JsonValue = None
 
 
-class StepValue(_StepRecord, WithRequest, frozen=True):
+class StepValue(CallReport, _StepRecord, WithRequest, frozen=True):
     """A step has returned.
 
     Attributes:
         args: a digest of the arguments, for a safe step. An unsafe step has it in its `StepAttempt`.
         made_by: digests of the code that produced the value. They never affect matching.
-        printed: with `shown` and `kept`, as in `ToolResult`.
     """
 
     kind: Literal["step.value"] = "step.value"
@@ -545,13 +567,9 @@ class StepValue(_StepRecord, WithRequest, frozen=True):
     made_by: str | None = None
     saga: str | None = None
     role: Role | None = None
-    printed: str = ""
-    shown: JsonValue = None
-    changed: Changes | None = None
-    kept: Finding | None = None
 
 
-class StepError(_StepRecord, WithRequest, frozen=True):
+class StepError(CallReport, _StepRecord, WithRequest, frozen=True):
     """A step has raised an exception.
 
     Attributes:
@@ -568,8 +586,6 @@ class StepError(_StepRecord, WithRequest, frozen=True):
     raised: JsonValue = None
     role: Role | None = None
     made_by: str | None = None
-    printed: str = ""
-    shown: JsonValue = None
 
 
 class StepAbandoned(Envelope, frozen=True):
