@@ -231,6 +231,7 @@ def _usable(calls: Sequence[Call], path: Sequence[Call]) -> list[Call]:
 def _as_point(call: OriginalCall, value: list[JsonValue]) -> OriginalCall:
     """Clear the outcome of the call at a fork's point, or replace it with the user's value."""
     fields: dict[str, object] = {"state": "open", "error": None, "raised": None, "changes": {}}
+    # A value that the user supplies keeps the call's changes to the run's state, but nothing else of its report.
     fields |= {name: getattr(CallReport, name) for name in REPORT_FIELDS if name != "changed"}
     if value:
         fields.update(state="known", source=EDITED, value=value[0])

@@ -31,7 +31,7 @@ from agentbook.crashlab.tutorial import fence
 from agentbook.durable.calls.call_state import CallState
 from agentbook.durable.calls.named.saga import Saga
 from agentbook.durable.calls.tool_call_types import ToolOutcome
-from agentbook.durable.journal.records import Envelope, Record
+from agentbook.durable.journal.records import CallReport, Envelope, Record
 from agentbook.durable.runs.pending import Waiting
 from agentbook.history.model_requests import Request
 from agentbook.history.reply_formats import ProviderCall, Source
@@ -234,6 +234,8 @@ def cli() -> Iterator[str]:
 def records() -> Iterator[str]:
     def describe(title: str, model: Any, inherited: Iterable[str]) -> Iterator[str]:
         description, descriptions = attributes(model)
+        if issubclass(model, CallReport):
+            descriptions |= attributes(CallReport)[1]
         rows = [
             (f"``{field.alias or name}``", f"``{type_name(field.annotation)}``", descriptions.get(name, ""))
             for name, field in model.model_fields.items()
