@@ -12,7 +12,7 @@ from pydantic import JsonValue
 from agentbook.base import codec
 from agentbook.base.state.folders import without_internal
 from agentbook.base.state.values import Changes, StoredValue
-from agentbook.base.usage import Usage, total_usage
+from agentbook.base.usage import Usage, is_auxiliary, total_usage
 from agentbook.durable.journal.records import (
     CallReport,
     ErrorInfo,
@@ -143,6 +143,12 @@ class Event:
     def of(self) -> CallKind | None:
         """The kind of the event's call."""
         return self.call.kind if self.call else None
+
+    @property
+    def is_auxiliary(self) -> bool:
+        """True for the reply to a request that is no model call, such as one for embeddings."""
+        record = self.record
+        return isinstance(record, StepValue) and record.role is not None and is_auxiliary(record.role.usage)
 
     @property
     def report(self) -> CallReport:

@@ -9,7 +9,6 @@ from datetime import datetime
 from typing import NamedTuple
 
 from agentbook.base.ids import root_of
-from agentbook.base.usage import is_auxiliary
 from agentbook.durable.journal.approval_requests import key_of_approval, subject_of_approval
 from agentbook.durable.journal.error_locations import place_in_user_code
 from agentbook.durable.journal.records import (
@@ -25,7 +24,6 @@ from agentbook.durable.journal.records import (
     SagaCompensated,
     SagaFailed,
     StepRuling,
-    StepValue,
     Stopped,
     Timer,
 )
@@ -121,11 +119,10 @@ def call_row(call: Call) -> Row:
 def _label(call: Call) -> str:
     arguments = call.start.value if call.start else None
     first = call.events[0]
-    role = first.record.role if isinstance(first.record, StepValue) else None
     if call.child is not None:
         return f"sub-agent {words.call(call.name, arguments, excerpts_of(call))}"
     match call.kind:
-        case "model" if role is not None and is_auxiliary(role.usage):
+        case "model" if first.is_auxiliary:
             return f"request to {visible(call.name)}"
         case "model" if call.name.endswith(RECORDED):
             return f"model{RECORDED}"
