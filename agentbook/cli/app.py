@@ -86,7 +86,7 @@ _GROUPS: dict[str, tuple[dict[str, str], str]] = {
             "dead-letters": "runs.dead_letters",
             "requeue": "runs.requeue",
         },
-        "Start, stop, monitor and back up the book's NATS server.",
+        "The book's NATS server: up, down, status and backups.",
     ),
 }
 """The groups of rarer commands. Each has the functions of its commands, and its summary."""
@@ -153,6 +153,8 @@ class _Group(TyperGroup):
             return super().resolve_command(ctx, args)
         similar = " or ".join(f"`agentbook {command}`" for command in _similar_commands(name))
         advice = f" Did you mean {similar}?" if similar else ""
+        if ctx.parent is not None:
+            advice = f" `agentbook {self.name}` has {', '.join(self.commands)}.{advice}"
         return ctx.fail(f"No such command {name!r}.{advice}")
 
 

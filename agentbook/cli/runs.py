@@ -70,7 +70,7 @@ Id = Annotated[str | None, typer.Option("--id", help="An idempotency key: repeat
 
 _ENVELOPE = {"v", "kind", "run", "step", "n", "at", "seq", "claim", "iteration", "attempt"}
 
-Call = Annotated[str, typer.Argument(metavar="CALL", help="The call's key, as shown by `pending`.", show_default=False)]
+Call = Annotated[str, typer.Argument(metavar="CALL", help="Its position, as shown by `pending`.", show_default=False)]
 Decider = Annotated[str | None, typer.Option("--by", help="Who decided, if that is not you.")]
 Why = Annotated[str | None, typer.Option(help="A reason to store with the run.")]
 Reason = Annotated[str | None, typer.Option("--reason", help="A reason, which the model receives.")]

@@ -58,7 +58,7 @@ def down(
             f"specify its folder: agentbook server down --dir {settings.dir}"
         )
     if embedded.down(settings, force=force):
-        say("down")
+        say(f"stopped the server in {settings.dir}; opening the book starts it again")
     else:
         say(f"no server runs in {settings.dir}")
 

@@ -1,11 +1,12 @@
 """One delivery of a task message, from receipt to settlement, and its heartbeats.
 
 When heartbeats stop, the server redelivers the task to another worker. A `TaskDelivery` sends them from the service
-loop, while the turn runs on the user loop. User code that blocks its loop therefore delays no heartbeat.
+loop, while the turn runs on the user loop. Once a turn has started, user code that blocks its loop delays no heartbeat.
 
 Missing heartbeats do not prove that a worker is dead, so two workers may execute the same task for a while. That is
 safe, because only the newer claim can write. Everything in this module only limits wasted work and waiting: no probe,
 heartbeat or timeout is needed to keep a journal correct. Start reading at `TaskDelivery._outcome`.
+`Settlement`, in `task_message.py`, explains the ways to answer the server.
 
 One delivery executes turn after turn, until the run needs an engine (internals/runs.md, The holder continues).
 """
@@ -229,7 +230,8 @@ class TaskDelivery:
         turn = self._turn
         if turn is None or self.remote:
             return False
-        # Only the writer of a commit continues from it. This one has not, unless a save that it tried was stored.
+        # A holder that has ended its turn and not moved on has left the next turn to an engine. If it has tried to save
+        # the next turn itself, that save may be stored although it seemed to fail.
         has_tried_to_continue = self.dispatch.iteration > turn.iteration
         if turn.ended and not has_tried_to_continue:
             return False
@@ -253,7 +255,7 @@ class TaskDelivery:
             watching.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await beating
-            # Without a journal, the engine may drop that event: an earlier one can have ended the turn.
+            # Forget the run's code only if its end is certain. Without a journal, the engine may drop `step.completed`.
             if self._turn is not None and self._turn.journaled and self._turn.events.outcome == "step.completed":
                 self._known.runs.pop(self.run, None)
 
@@ -266,8 +268,8 @@ class TaskDelivery:
             if isinstance(outcome, Fenced):
                 await self._announce_fenced(outcome)
             log.info("run %s: %s", self.run, outcome)
-            # Both deliveries are one message to the server. An acknowledgement from this holder would remove the
-            # successor's task, and nothing would resume the run if the successor died.
+            # The server does not tell this delivery from the successor's. An acknowledgement would remove the task for
+            # both, and nothing would resume the run if the successor died.
             return Settlement.LEAVE
         except (Settled, Paused, RunEnded) as ended:
             if isinstance(ended, HaltSignal | ResumeHalt):
@@ -284,7 +286,8 @@ class TaskDelivery:
                 raise
             if self._claim() is None:
                 return Settlement.NAK  # nothing has started
-            # After that a nak is only safe under our own claim: it would redeliver a successor's task at once.
+            # A nak asks for an immediate redelivery. If a successor has claimed the run, that would disturb its task,
+            # so send one only while the newest claim is ours.
             tail = await self._tail()
             ours = tail is not None and tail.claim == self._claim()
             return Settlement.NAK if ours else Settlement.LEAVE

@@ -3,10 +3,13 @@
 `TaskDelivery` creates a `Turn` for each turn of a task. Agents and workflows use it directly. A handler receives a
 `TaskContext`, which has only the public part.
 
-A turn starts in `Turn.journal`, with a claim. It ends in `complete`, `continue_`, `pause`, `fail` or `halt`, each of
-which appends a last record and then publishes an event for the engine. **The record always precedes the event.** The
-event is derived from the record, so a successor can publish a missing one. In the other order, the engine could start
-the next turn from a commit that a crash or a fence has kept out of the journal.
+A turn starts in `Turn.journal`, with a claim. It ends in a method such as `complete`, `continue_`, `pause` or `fail`,
+which appends a last record and then publishes an event for the engine (`turn_events.py`). Only a handler that never
+opens a journal has just the event.
+
+**The record always precedes the event.** The event is derived from the record, so a successor can publish a missing
+one. In the other order, the engine could start the next turn from a commit that a crash or a fence has kept out of the
+journal.
 """
 
 from __future__ import annotations
@@ -192,7 +195,7 @@ class Turn:
 
         Raises:
             Stale: A later turn, attempt or dispatch has started.
-            Committed, RestartLimit, ResumeHalt: The turn has already ended. Its event was published again.
+            Committed, RestartLimit, ResumeHalt: The turn has ended, and its event is published.
             JournalTruncated: Records of the run are missing.
         """
         self._raise_signal()
@@ -209,8 +212,8 @@ class Turn:
         try:
             journal = await self.claim.open(self.task, self._journal_services)
         except (Committed, RestartLimit, ResumeHalt) as settled:
-            # The turn has its last record, but its holder may have died before the event, and the run would wait
-            # forever. The engine ignores a duplicate.
+            # The turn has its last record: from this claim, or from an earlier holder, which may have died before the
+            # event. Without the event the run would wait forever, and the engine ignores a duplicate.
             self.stop(settled)
             await self.events.publish_again(settled.seq)
             raise
@@ -314,7 +317,7 @@ class Turn:
     async def run_code(self, handler: Callable[[Turn], Awaitable[None]]) -> None:
         if not self.code.started:
             self.code.start(handler(self))
-        # A workflow's steps are cancelled, but its own code is abandoned as if the process had died.
+        # If the run is taken away, a workflow's steps are cancelled, and `_ends_code` decides about its own code.
         await self.code.until_left(self._ends_code)
 
     def hold_code(self) -> None:
@@ -552,7 +555,10 @@ class Turn:
     async def halt(
         self, raised: BaseException, cause: str, error: ErrorInfo | None = None, without: WithoutMessages | None = None
     ) -> None:
-        """Halt the run without using up an attempt. `cause` is the explanation for the user."""
+        """Halt the run without using up an attempt. `cause` is the explanation for the user.
+
+        The pause has the reason ``parked``, because ``halt`` means that a call has an unknown outcome.
+        """
         tracing.failed(self.traced.span, raised, self.redactor.report)
         self.events.halted_by = HaltSignal(self.run, cause)
         if error is not None and isinstance(raised, Exception):

@@ -13,7 +13,8 @@ it cannot be written in one step with either record. A successor therefore finds
 | an intent | may or may not have had its effect | starts it again only if it is safe |
 | an intent and an outcome | has finished | returns the outcome |
 
-A safe step needs no intent, because the first two states lead to the same action.
+A safe step needs no intent, because the first two states lead to the same action. So a stalled holder can still run
+one, which does no harm.
 
 **An unsafe call with an intent and no outcome is never started again**, because its effect may have happened. Only a
 resolution, by its reconciler or by an operator, can say otherwise.
@@ -95,7 +96,7 @@ class DurableCall(ABC, Generic[Outcome]):
                     return recovered
 
             # The function starts only once the server has confirmed the intent. In the other order, a crash would leave
-            # an effect without a trace, and the successor would repeat it. The append also stops a fenced holder here.
+            # an effect without a trace, and the successor would repeat it. That append also stops a fenced holder.
             not_started = await self.record_intent()
             if not_started is not None:
                 return not_started

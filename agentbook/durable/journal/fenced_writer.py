@@ -10,9 +10,9 @@ worker B takes the run over:
     A wakes up, and appends `tool.result`,
         expecting tail 8                           refused: the tail is 9, so A raises `Fenced`
 
-No lock, lease or clock takes part, so the length of the stall does not matter. A cannot catch up either, because a
-writer learns a new tail only from its own stored records. The fence protects the journal and nothing else: A's tool may
-still have had its effect, which is why B never starts that call again (`replay_by_position.py`).
+No lock, lease or clock takes part, so the length of the stall does not matter. A cannot catch up either: under one
+claim, a writer learns a new tail only from its own stored records. The fence protects the journal and nothing else.
+A's tool may still have its effect, so B starts that call again only if the tool is safe (`replay_by_position.py`).
 
 Read `Writer.append`, and follow it through `_append` and `_decide` to `_publish`, which has the fence.
 """
@@ -97,7 +97,7 @@ _OUTCOMES = frozenset({"model", "tool.partial", "tool.result", "step.value", "st
 _RESULTS = _OUTCOMES - {"tool.partial"}
 
 _LOCAL_KNOWLEDGE = _RESULTS | {"tool.intent", "step.attempt"}
-"""Record kinds that, until stored, leave only this process knowing a call's outcome or that it has not started."""
+"""While a record of these kinds is unconfirmed, only this process knows whether and how its call has run."""
 
 _SMALLEST_MEMO = 32 * 1024
 """Below this many bytes, reading the records is faster than reading and verifying a memo."""
@@ -106,9 +106,10 @@ _JUST_NOW = 0.0005
 """Seconds after a confirmed write in which no other process can have read the journal and claimed it."""
 
 _AFTER_CLAIM = 0.005
-"""Seconds for which a confirmed claim replaces a read, while its holder builds a request and awaits nothing."""
+"""The same limit after a claim. It is longer, so that the holder can build a request, and ends at its first await."""
 
 _HEADERS = 1024
+"""Bytes of the server's message limit that a memo leaves for its headers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,6 +185,7 @@ class Writer:
         self._next = 0
         self._stored_at = -math.inf
         self._has_just_claimed = False
+        # The kind of this claim's last record, once that is stored. Writing on is then a bug, and not a signal.
         self._ended = ""
         self._pending: _Pending | None = None
         self._orphaned: tuple[tuple[Record | RecordDraft[Record], str, LocalRedactor], ...] = ()
@@ -235,7 +237,7 @@ class Writer:
             JournalFull: the stream is full.
             PayloadTooLarge: the message exceeds the server's size limit.
         """
-        # While the run is being released, no new call may start. The outcome of a call in flight is still stored, or
+        # While the worker gives the run up, no new call may start. The outcome of a call in flight is still stored, or
         # the successor would have to treat it as unknown.
         if (self._closing or self.parent) and record.kind not in _OUTCOMES:
             await self.wait_while_closing()

@@ -288,6 +288,8 @@ class Claim(Envelope, frozen=True):
     """A worker acquires the run and fences all earlier holders.
 
     Attributes:
+        dispatch: the number of the engine's request to execute the run. `delivery` counts its deliveries, from 1.
+        prev: the sequence of the last advancing commit, if any. `head` is that of the journal's first record.
         book: in the journal's first claim, the book id that prefixes the run's idempotency keys.
         initial: in the journal's first claim, the variables and files that the run starts with.
         changed: the parts of the agent that were edited since the previous claim, for views.
@@ -370,6 +372,9 @@ class ToolIntent(Envelope, frozen=True):
     """A tool call is about to start.
 
     Attributes:
+        replay: ``safe`` if the call may start again after a crash.
+        key: its idempotency key, without the book's id.
+        source: set if an interceptor supplies the outcome, so that the tool does not run.
         requested: the digest of the model's input, if an approval has changed `input`.
         starts_from: the digest of the run's state, if the tool uses it.
         runs_code: as `Tool.runs_code`, for views.
@@ -849,6 +854,8 @@ class Commit(Envelope, frozen=True):
     """An attempt of a turn has ended.
 
     Attributes:
+        action: what the engine does next: start the next turn, end the run, or retry after ``fail``.
+        state: the checkpoint from which the next turn starts (internals/journal.md, State).
         below: the total model usage of all sub-agents, if it has changed.
         doubts: for a commit that completes the run or gives an answer, the unsafe calls with an unknown outcome.
     """

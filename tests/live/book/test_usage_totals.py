@@ -1,12 +1,12 @@
 """Every reader of a run's usage arrives at the same total (internals/journal.md, Usage)."""
 
 import pytest
+from support.model_steps import model_step
 
 from agentbook import Agent, Budget, ModelReply, ScriptedModel, ToolCall, compare, sub_agent, tool, workflow
 from agentbook.base.errors import LimitReached, RunHalted
 from agentbook.base.notices import AgentbookWarning
 from agentbook.book.monitoring.metrics import COST, TOKENS, MetricsReader
-from agentbook.durable.calls.step_roles import model_step
 from agentbook.durable.journal.fold import fold
 from agentbook.models import ToolRequest
 

@@ -126,7 +126,7 @@ def test_up_status_and_down_start_show_and_stop_the_folders_server(folder):
     assert found["url"] in said
     assert found["durability"] == "process"
     assert str(found["supervisor_pid"]) in folder("server", "status")
-    assert folder("server", "down").strip() == "down"
+    assert folder("server", "down").startswith("stopped the server")
     assert "no server runs" in folder("server", "down")
     assert folder.json("server", "status") is None
 
@@ -134,7 +134,7 @@ def test_up_status_and_down_start_show_and_stop_the_folders_server(folder):
 def test_down_refuses_a_server_in_use_unless_forced(folder):
     lease = embedded.acquire(folder.settings)
     assert str(os.getpid()) in folder("server", "down", code=2)
-    assert folder("server", "down", "--force").strip() == "down"
+    assert folder("server", "down", "--force").startswith("stopped the server")
     lease.release()
 
 
@@ -476,6 +476,11 @@ def test_a_command_in_the_wrong_place_is_refused_with_the_right_one(typed, meant
     done = CliRunner().invoke(app, typed, env={"COLUMNS": "200"})
     assert done.exit_code == 2
     assert f"Did you mean `agentbook {meant}`?" in done.output
+
+
+def test_a_group_answers_an_unknown_name_with_its_own_commands():
+    done = CliRunner().invoke(app, "server stop", env={"COLUMNS": "200"})
+    assert "`agentbook server` has up, down, status" in done.output
 
 
 @pytest.mark.parametrize(("typed", "expected"), [("doc", "doctor"), ("journal ch", "check"), ("runs --j", "--json")])

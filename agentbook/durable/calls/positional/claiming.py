@@ -2,11 +2,11 @@
 
 A claim is an ordinary append at the tail that was read (`fenced_writer.py`). Its success has two consequences:
 
-- Nothing was written between the read and the claim. So the new holder knows every call that has ever started.
+- Nothing was written between the read and the claim. So the new holder knows of every unsafe call that has started.
 - The tail has moved. So every earlier holder is fenced, whether or not it is alive, and whether or not it knows.
 
-The fence does not prefer either writer: the latest claim wins. `check_delivery` therefore keeps a worker with an
-outdated task from claiming at all. Start reading at `open_journal`.
+Any worker that reads the tail could claim the run, even one with an outdated task, and would fence the rightful holder.
+`check_delivery` prevents that. Start reading at `open_journal`.
 """
 
 from __future__ import annotations
@@ -246,6 +246,7 @@ async def reopen_journal(
         try:
             await writer.claim_again(draft(Claim, _claim_fields(request, writer.fold, in_place=True)), new_claim_id())
         except TailMoved:
+            # If that record is another worker's claim, the next pass returns False, and `open_journal` decides.
             continue
         failpoint("after_claim", place.iteration)
         journal.resume()
@@ -301,7 +302,7 @@ def _claim_fields(request: JournalRequest, fold: Fold, *, in_place: bool, book: 
 async def _enforce_restart_limit(writer: Writer, limit: int | None) -> None:
     """Fail the attempt if the journal ends with `limit` consecutive claims. If no retry is left, the run halts.
 
-    Each of those holders died before recording anything. Without a limit, the run would crash workers forever.
+    Each of those holders died before making progress. Without a limit, the run would crash workers forever.
     """
     row = writer.fold.claims_in_row
     # The first claim is a start, not a restart, whatever the limit.

@@ -453,7 +453,8 @@ class TurnJournal:
     def late_result(self, start: ToolIntent | StepAttempt, value: object, in_flight: Callable[[], bool] = bool) -> None:
         """Hand over the value of a call that this turn can no longer record. Safe to call from any thread.
 
-        A worker that was fenced by a takeover writes nothing: only the successor decides about its calls.
+        A worker that was fenced by a takeover writes nothing: only the successor decides about its calls. If it
+        does not know of the takeover yet, `late_results.py` finds that out from the journal.
         """
         record_late = self.services.record_late
         if record_late is not None and not isinstance(self._stopped or self.writer.ended_by, Fenced):
