@@ -22,7 +22,7 @@ from agentbook.base.ids import next_run_of_row, row_of, try_number
 from agentbook.base.notices import echo, notify
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.base.wrappers import ForeignAgent
-from agentbook.book.batches.batch import Batch, BatchRow, read_table
+from agentbook.book.batches.batch import Batch, BatchOptions, BatchRow, read_table
 from agentbook.book.batches.row_tries import note_scores, number_of, prepare_run, why_row_is_outdated
 from agentbook.book.batches.rows import read_existing, read_row
 from agentbook.book.reading.live_display import live_widget
@@ -43,7 +43,6 @@ from agentbook.durable.journal.approval_requests import call_in
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs import control
-from agentbook.durable.runs.budgets import Budget
 from agentbook.durable.runs.pending import asked_by, waiting_in
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.timers import now_of
@@ -93,12 +92,11 @@ class IncompleteRows(Exception):
 class BatchRunner:
     """Executes the rows of one batch, and shows its progress."""
 
-    def __init__(self, book: Book, batch: Batch, budget: Budget | None, *, progress: bool) -> None:
+    def __init__(self, book: Book, batch: Batch, *, progress: bool) -> None:
         self._book = book
         self._core = book.core
         self._starter = Starter(book.core)
         self._batch = batch
-        self._budget = budget
         self._is_shown = progress
         batch.is_compared = _is_in_notebook() and (progress or batch.is_evaluation)
 
@@ -239,7 +237,7 @@ class BatchRunner:
             await asyncio.to_thread(prepare, batch.what, self._core.redactor)
             if batch.code is not None:  # a row that cannot start must not end its previous try
                 await asyncio.to_thread(check_initial_values, batch.code, self._core.redactor)
-            pace = _Pace(batch.per_minute)
+            pace = _Pace(batch.options.per_minute)
 
             async def execute(row: BatchRow) -> None:
                 if batch.tally.fatal_row or (row.is_new and batch.tally.is_failing):
@@ -271,7 +269,7 @@ class BatchRunner:
     async def _start_row(self, row: BatchRow, started: Started, *, has_failed: bool) -> bool:
         batch = self._batch
         previous = row.run
-        modes: dict[str, Any] = {"budget": self._budget, "fork": batch.fork}
+        modes: dict[str, Any] = {"budget": batch.options.budget, "fork": batch.fork}
         if batch.code is not None:
             modes["as_try"] = await prepare_run(self._core, batch, batch.code, row, has_failed=has_failed)
         elif has_failed:
@@ -311,12 +309,12 @@ def _skip(batch: Batch, rows: Sequence[BatchRow]) -> None:
 
 
 def table_batch(
-    what: Runnable | ForeignAgent, inputs: Iterable[object], name: str, budget: Budget | None, **options: Any
+    what: Runnable | ForeignAgent, inputs: Iterable[object], name: str, options: BatchOptions
 ) -> tuple[Batch, pd.Index[Any]]:
-    """Return the batch of `Book.map`, and the index of its inputs. `options` are those of `Batch`."""
+    """Return the batch of `Book.map`, and the index of its inputs."""
     values, index = read_table(inputs)
-    code = check_startable(what, budget=budget)
-    return Batch(name, code, values, **options), index
+    code = check_startable(what, budget=options.budget)
+    return Batch(name, code, values, options), index
 
 
 def case_batch(
@@ -326,18 +324,17 @@ def case_batch(
     name: str,
     live: Iterable[str],
     pretend: Mapping[str, object] | None,
-    budget: Budget | None,
-    **options: Any,
+    options: BatchOptions,
 ) -> Batch:
-    """Return the batch of `Book.evaluate`. `options` are those of `Batch`."""
+    """Return the batch of `Book.evaluate`."""
     try:
         from agentbook.book.batches.evaluation import inputs_of, name_rows, warn_of_lost_metrics
     except ImportError as error:
         raise MissingExtra("book.evaluate()", "evals") from error
     fork = fork_of_nothing(redactor, live, pretend)
-    code = check_startable(what, budget=budget)
+    code = check_startable(what, budget=options.budget)
     parts = {"live": fork.live, "pretend": codec.digest(fork.pretend)}
-    batch = Batch(name, code, inputs_of(dataset), fork=fork, parts=parts, **options)
+    batch = Batch(name, code, inputs_of(dataset), options, fork=fork, parts=parts)
     name_rows(batch, dataset)
     warn_of_lost_metrics(batch)
     return batch
