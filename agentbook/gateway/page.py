@@ -29,7 +29,6 @@ from agentbook.book.live.presenters import (
     DashboardPresenter,
     RunViews,
     Send,
-    read_now,
 )
 from agentbook.book.live.rights import RIGHTS
 from agentbook.gateway.authorization import PUBLIC, MayRead, MayRun, TheBook, one_per_app, require
@@ -138,7 +137,7 @@ class Pages:
     async def _compare(self, run: str, message: ViewMessage) -> Message:
         target = await handle(self._book, run)
         with self._runs.use(run) as views:
-            await read_now(views.timeline, views.chat)
+            await views.read_now()
             frame = views.chat.chat.frame
         comparison = await compare_with_other(target, frame)
         html = comparison._repr_html_()  # pyright: ignore[reportPrivateUsage]
@@ -149,7 +148,7 @@ class Pages:
         replies: list[Message] = []
         with self._runs.use(run) as views, closing(CardPresenter(replies.append, views)) as card:
             if message.part is None:  # a refresh is throttled, and would make the slider lag
-                await read_now(views.timeline, views.chat)
+                await views.read_now()
             await card.answer(message.model_dump())
         return replies[0] if replies else chat_display.done(message.id)
 
@@ -165,7 +164,7 @@ class Pages:
         await handle(self._book, run)
         runs = self._runs if caller.run is None else self._runs_alone
         with runs.use(run) as views, closing(CardPresenter(send, views)) as card:
-            await read_now(views.timeline, views.chat)
+            await views.read_now()
             await card.open()
             for tab in dict.fromkeys(tabs):
                 await card.answer({"type": "snapshot", "part": tab})

@@ -45,7 +45,6 @@ from agentbook.book.live.presenters import (
     CardPresenter,
     DashboardPresenter,
     RunViews,
-    read_now,
 )
 from agentbook.book.live.rights import OF_VISITOR, check_visitor
 from agentbook.book.reading.export import LoadedRun
@@ -430,7 +429,7 @@ class CardWidget(LiveWidget):
 
     def _show_with(self, publish: Callable[[Mapping[str, object]], None]) -> Future[None]:
         with system.collecting_garbage_rarely():  # as in `read_now`
-            self._service.call(read_now, self._views.timeline, self._views.chat)
+            self._service.call(self._views.read_now)
             publish(self._static())
         self._displayed = True
         # Tools that execute notebooks drop the updates of a cell that has ended. But no tab can load until it has.
@@ -450,7 +449,7 @@ class CardWidget(LiveWidget):
             futures.wait([self._first_save], _SAVE_SECONDS)
             futures.wait([_submit(run, _until_drawn(run, self._views.live.over()))], _SAVE_SECONDS)
         else:
-            self._service.call(read_now, self._views.timeline, self._views.chat)
+            self._service.call(self._views.read_now)
         self.save_as_output(self._static())
 
     async def takes_clicks(self) -> bool:
@@ -619,7 +618,7 @@ class CardWidget(LiveWidget):
         if previous is None or card.run.id != self._card.run.id:
             self._made = timestamp(card.run.book.core.connection.clock.now())
         self._present(card)
-        await read_now(self._views.timeline, self._views.chat)
+        await self._views.read_now()
         await self._open()
         if self._displayed:
             self.save(self._static())

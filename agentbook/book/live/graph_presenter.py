@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping
-from typing import Protocol
 
 from agentbook.book.live.followers import LiveTimeline, report
 from agentbook.views.graph.run_graph import forms_of
@@ -18,16 +17,12 @@ from agentbook.views.messages import Message
 _CALM_SECONDS = 0.4
 
 
-class _Views(Protocol):
-    timeline: LiveTimeline
-
-
 class GraphPresenter:
     """Draws a run's graph whenever its timeline changes. It draws in a thread, to keep the service loop free."""
 
-    def __init__(self, send: Callable[[Message], None], views: _Views) -> None:
+    def __init__(self, send: Callable[[Message], None], live: LiveTimeline) -> None:
         self._send = send
-        self._live = views.timeline
+        self._live = live
         self._drawing = asyncio.Lock()  # an older drawing must not overtake a newer one
         self._changed = asyncio.Event()
         self._following: asyncio.Task[None] | None = None

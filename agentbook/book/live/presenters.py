@@ -15,7 +15,7 @@ from agentbook.base import system
 from agentbook.base.errors import JournalUnavailable
 from agentbook.book import Book
 from agentbook.book.live.book_follower import LiveRuns
-from agentbook.book.live.followers import LiveChat, LiveRun, LiveTimeline, LiveView
+from agentbook.book.live.followers import LiveChat, LiveRun, LiveTimeline
 from agentbook.book.live.graph_presenter import GraphPresenter
 from agentbook.book.live.timeline_presenter import TimelinePresenter
 from agentbook.history.calls import Call
@@ -42,24 +42,23 @@ class RunViews:
         self.timeline = LiveTimeline(self.live)
         self.chat = LiveChat(self.live, with_tries=with_tries)
 
+    async def read_now(self) -> None:
+        """Wait until both views show the run's current state.
+
+        Raises:
+            JournalUnavailable: the server does not answer.
+        """
+        live = self.live
+        try:
+            async with asyncio.timeout(live.book.settings.append_deadline):
+                # A long run becomes hundreds of thousands of objects, none of which is garbage.
+                with system.collecting_garbage_rarely():
+                    await live.read_now([self.timeline, self.chat])
+        except TimeoutError:
+            raise JournalUnavailable(f"Cannot show run {live.run} yet: the server is not responding.") from None
+
     def close(self) -> None:
         self.live.close()
-
-
-async def read_now(*views: LiveView) -> None:
-    """Wait until the given views, which must belong to the same run, show the run's current state.
-
-    Raises:
-        JournalUnavailable: the server does not answer.
-    """
-    live = views[0].live
-    try:
-        async with asyncio.timeout(live.book.settings.append_deadline):
-            # A long run becomes hundreds of thousands of objects, none of which is garbage.
-            with system.collecting_garbage_rarely():
-                await live.read_now(views)
-    except TimeoutError:
-        raise JournalUnavailable(f"Cannot show run {live.run} yet: the server is not responding.") from None
 
 
 class CardPresenter:
@@ -90,8 +89,8 @@ class CardPresenter:
         self._chat = views.chat
         self._frame = frame or (lambda: views.chat.chat.frame)
         self._tabs = {
-            "timeline": TimelinePresenter(lambda message: send({**message, "part": "timeline"}), views),
-            "graph": GraphPresenter(lambda message: send({**message, "part": "graph"}), views),
+            "timeline": TimelinePresenter(lambda message: send({**message, "part": "timeline"}), views.timeline),
+            "graph": GraphPresenter(lambda message: send({**message, "part": "graph"}), views.timeline),
         }
 
     async def open(self, request: str | None = None) -> None:

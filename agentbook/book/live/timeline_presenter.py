@@ -4,15 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import Protocol
 
 from agentbook.book.live.followers import LiveTimeline
 from agentbook.views.messages import Message
 from agentbook.views.timeline.slider import Past, TableRequest, present
-
-
-class _Views(Protocol):
-    timeline: LiveTimeline
 
 
 class TimelinePresenter:
@@ -21,9 +16,9 @@ class TimelinePresenter:
     Each view keeps the position of its own slider, because several views can share a presenter.
     """
 
-    def __init__(self, send: Callable[[Message], None], views: _Views) -> None:
+    def __init__(self, send: Callable[[Message], None], live: LiveTimeline) -> None:
         self._send = send
-        self._live = views.timeline
+        self._live = live
 
     async def answer(self, message: Mapping[str, object]) -> None:
         request = TableRequest.model_validate(message)

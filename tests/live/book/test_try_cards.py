@@ -12,7 +12,7 @@ from agentbook.base.ids import CELL_REQUEST, OPENING
 from agentbook.book import tries
 from agentbook.book.live.chat_actions import act
 from agentbook.book.live.fork_actions import compare_with_other
-from agentbook.book.live.presenters import RunViews, read_now
+from agentbook.book.live.presenters import RunViews
 from agentbook.book.starting import Starter
 from agentbook.durable.calls.rereads import Checked
 from agentbook.durable.runs.snapshots import Why
@@ -42,7 +42,7 @@ def follow_up(run, text):
 def card(run, message=None):
     async def read():
         views = RunViews(run.book, run.id)
-        await read_now(views.timeline, views.chat)
+        await views.read_now()
         views.close()
         return exchange_of(views.chat.chat, message).chat
 
@@ -198,7 +198,7 @@ def test_a_try_that_is_replaced_while_it_waits_is_not_shown_as_cancelled(book):
     first = book.start(planned_agent("mail a", approve=True), "go", cell="ask")
     first.pending(DEADLINE)
     views = RunViews(book, first.id)
-    book.core.service.call(read_now, views.chat)
+    book.core.service.call(views.read_now)
 
     answered(book, planned_agent())
 
