@@ -10,7 +10,6 @@ import asyncio
 import concurrent.futures
 import contextlib
 import logging
-import math
 import os
 import signal
 import sys
@@ -190,21 +189,13 @@ class LoopThread:
             self.loop.close()
 
 
-def waited(
-    future: concurrent.futures.Future[T], timeout: float | None = None, *, lasting_after: float = _LASTING_SECONDS
-) -> T:
-    """Like `future.result(timeout)`, but interruptible by Ctrl-C and the stop button on every platform."""
+def waited(future: concurrent.futures.Future[T], *, lasting_after: float = _LASTING_SECONDS) -> T:
+    """Like `future.result()`, but interruptible by Ctrl-C and the stop button on every platform."""
     try:
         with waiting_for_book(lasting_after):
-            if system.INTERRUPT_SECONDS is None:
-                return future.result(timeout)
-            end = math.inf if timeout is None else time.monotonic() + timeout
-            while not future.done():
-                left = end - time.monotonic()
-                if left <= 0:
-                    break
-                concurrent.futures.wait([future], min(system.INTERRUPT_SECONDS, left))
-            return future.result(0)
+            while system.INTERRUPT_SECONDS is not None and not future.done():
+                concurrent.futures.wait([future], system.INTERRUPT_SECONDS)
+            return future.result()
     except concurrent.futures.CancelledError:
         raise closed() from None
 
