@@ -28,6 +28,7 @@ from agentbook.adapters import api
 from agentbook.adapters.api import AdapterCall, AdapterResult, RunningCall, as_json
 from agentbook.adapters.pydantic_ai.harness import with_known_options
 from agentbook.adapters.pydantic_ai.messages import FILES, plain_images, restore_plain_images
+from agentbook.adapters.pydantic_ai.unstored_state import is_table_or_picture, typed_fields
 from agentbook.models.interop import content_of
 
 UNNAMED_SERVER = "mcp-server"
@@ -361,17 +362,17 @@ def _event_classes(classes: Sequence[type] = (CustomEvent, CapabilityEvent)) -> 
 def dump_tool_result(result: Any, codec: Any) -> AdapterResult:
     """Convert a `CallToolResult`. The payload's ``lost`` lists the fields whose types a replay cannot restore."""
     value = getattr(result, "result", None)
-    if api.is_table_or_picture(value):  # the views get the table or picture, and the library its content
+    if is_table_or_picture(value):  # the views get the table or picture, and the library its content
         converted = dump_tool_result(replace(result, result=content_of(value)), codec)
         converted.payload["call"]["result"] = converted.output
         return replace(converted, output=value)
     if isinstance(value, ToolReturn):
-        if api.is_table_or_picture(value.metadata):
+        if is_table_or_picture(value.metadata):
             ToolCall.show(value.metadata)
-        typed, lost = api.typed_fields(cast("Any", value), {"return_value": FILES, "metadata": ()})
+        typed, lost = typed_fields(cast("Any", value), {"return_value": FILES, "metadata": ()})
         result = replace(result, result=replace(cast("Any", value), metadata=as_json(value.metadata)))
     else:
-        typed, lost = api.typed_fields(result, {"result": FILES})
+        typed, lost = typed_fields(result, {"result": FILES})
     dumped = codec.dump(result)
     payload = {"call": dumped, "typed": typed, "lost": lost, "plain_images": plain_images(cast("object", value))}
     match dumped:
@@ -394,7 +395,7 @@ def load_tool_result(stored: AdapterResult, codec: Any) -> Any:
         kind = "model_retry" if stored.error.type == ModelRetry.__name__ else "tool_failed"
         return codec.load({"kind": kind, "message": stored.error.message})
     if stored.payload is None:
-        output = content_of(stored.output) if api.is_table_or_picture(stored.output) else stored.output
+        output = content_of(stored.output) if is_table_or_picture(stored.output) else stored.output
         return codec.load({"kind": "tool_return", "result": as_json(output)})
     result = codec.load({"result": stored.output, **stored.payload["call"]})
     holder = result if "result" in stored.payload["typed"] else getattr(result, "result", None)

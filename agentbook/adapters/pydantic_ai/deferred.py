@@ -1,14 +1,12 @@
-"""Deferred calls: tool calls that an agent returns to its caller for an approval or a result. Import from `api`."""
+"""Deferred calls: tool calls that an agent returns to its caller for an approval or a result."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping
 
-from agentbook.adapters.calls import AdapterCall, digest
-from agentbook.adapters.unstored_state import Session
-from agentbook.base.errors import OperationRejected
-from agentbook.durable.journal.error_locations import warn
+from agentbook import OperationRejected
+from agentbook.adapters.api import AdapterCall, AgentSession, digest, warn
 
 _RETURNED = "deferred/turn-"
 _RESUMED = "deferred/resumed-"
@@ -25,7 +23,7 @@ class DeferredCalls:
         brought: True if the caller has supplied a decision or a result.
     """
 
-    def __init__(self, session: Session, calls: Collection[AdapterCall], settled: Collection[str]) -> None:
+    def __init__(self, session: AgentSession, calls: Collection[AdapterCall], settled: Collection[str]) -> None:
         self.brought = False
         self._session = session
         self._calls = calls

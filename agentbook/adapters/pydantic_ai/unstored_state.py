@@ -1,44 +1,18 @@
-"""Checks for state that the journal does not store: an agent's deps and options, and lost types.
-
-Import these names from `api`.
-"""
+"""Checks for state that the journal does not store: an agent's deps and options, and lost types."""
 
 from __future__ import annotations
 
 import dataclasses
 import math
 from collections.abc import Collection, Mapping
-from typing import Any, Protocol, cast
+from typing import Any, cast
 
 from pydantic import BaseModel
 
-from agentbook.adapters.calls import AdapterCall, AdapterReply, digest
-from agentbook.base.errors import OperationRejected
-from agentbook.durable.calls.step_identity import is_serializable, stable_parts
-from agentbook.durable.journal.error_locations import warn
-from agentbook.models.files import Attachment
+from agentbook import File, Image, OperationRejected
+from agentbook.adapters.api import AdapterReply, AgentSession, digest, is_serializable, stable_parts, warn
 
 _COMPUTED = "computed instructions"
-
-
-class Session(Protocol):
-    """The part of `AgentSession` that `InvocationCheck` and `DeferredCalls` use."""
-
-    run_id: str
-    agent: str
-    shares_run: bool
-
-    @property
-    def owns_run(self) -> bool: ...
-    @property
-    def turn(self) -> int: ...
-    def name_of(self, call: AdapterCall) -> str: ...
-    def place(self, turn: int) -> str: ...
-    def is_recorded(self, name: str) -> bool: ...
-    def values(self, prefix: str, *, whole_run: bool = False) -> list[tuple[str, Any]]: ...
-    async def record(self, name: str, value: Any) -> Any: ...
-    async def skip(self, name: str) -> None: ...
-    async def check_replayed(self) -> None: ...
 
 
 class InvocationCheck:
@@ -50,7 +24,7 @@ class InvocationCheck:
         advice: ends each message. It says how the adapter's user separates the calls, or disables the check.
     """
 
-    def __init__(self, session: Session, advice: str, *, enabled: bool = True) -> None:
+    def __init__(self, session: AgentSession, advice: str, *, enabled: bool = True) -> None:
         self._session = session
         self._advice = advice
         self._enabled = enabled
@@ -169,7 +143,7 @@ def is_table_or_picture(value: object) -> bool:
     """Return True for a serializable data frame, column, picture or `File`. It has no JSON form that a model reads."""
     library = type(value).__module__.partition(".")[0]
     is_table = library in ("pandas", "polars", "pyarrow") and hasattr(value, "__len__")
-    is_picture = library in ("PIL", "matplotlib") or isinstance(value, Attachment)
+    is_picture = library in ("PIL", "matplotlib") or isinstance(value, Image | File)
     return (is_table or is_picture) and is_serializable(value)
 
 
