@@ -79,7 +79,7 @@ class DeferredCalls:
                 )
         for call in self._calls:
             if call.id in results:
-                await self._session.skip(self._session.name_of(call))
+                await self._session.skip(self._session.names.of_call(call))
 
     async def act_on(self, call: AdapterCall | None = None) -> None:
         """Record the caller's decision or result for one deferred call, or for all, before the agent acts on it."""
@@ -91,16 +91,17 @@ class DeferredCalls:
     def refuse_returned(self, call: AdapterCall) -> None:
         """Raise `OperationRejected` if an unsafe call would start in a turn that was recorded as deferring calls."""
         session = self._session
-        if call.policy.replay == "unsafe" and call.turn and session.is_recorded(_RETURNED + session.place(call.turn)):
+        returned = _RETURNED + session.names.place(call.turn)
+        if call.policy.replay == "unsafe" and call.turn and session.is_recorded(returned):
             raise OperationRejected(
-                f"Call {session.name_of(call)} was not started: run {session.run_id} has returned it to the caller, "
-                "who may have approved or denied it since. Restore the tool's need for an approval.",
+                f"Call {session.names.of_call(call)} was not started: run {session.run_id} has returned it to the "
+                "caller, who may have approved or denied it since. Restore the tool's need for an approval.",
                 "run_conflict",
             )
 
     def returned_for_approval(self, call: AdapterCall) -> bool:
         """Return True if an earlier execution of this session returned the call to the caller for an approval."""
-        returned = dict(self._session.values(_RETURNED)).get(_RETURNED + self._session.place(call.turn), {})
+        returned = dict(self._session.values(_RETURNED)).get(_RETURNED + self._session.names.place(call.turn), {})
         return returned.get(call.id) == "approval"
 
     async def hand_back(self, approvals: Collection[str], results: Collection[str]) -> None:
@@ -113,7 +114,7 @@ class DeferredCalls:
         await self._session.check_replayed()
         await self.act_on()
         needs = dict.fromkeys(approvals, "approval") | dict.fromkeys(results, "result")
-        await self._session.record(_RETURNED + self._session.place(self._session.turn), needs)
+        await self._session.record(_RETURNED + self._session.names.place(self._session.requests.turn), needs)
 
 
 def _step(kind: str, id_: str, value: object) -> tuple[str, list[str]]:

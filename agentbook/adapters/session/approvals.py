@@ -72,8 +72,9 @@ class SessionApprovals:
     def _is_latest(self, call: AdapterCall) -> bool:
         return call.is_open or call.turn >= self._requests.last_recorded
 
-    async def require(self, call: AdapterCall, reason: str) -> str | None:
+    async def require(self, call: AdapterCall, reason: str = "") -> str | None:
         """Ask about a call because its own tool requires that. Returns as `ask`."""
+        await self._state.before_call(call)
         if call.runs_code:
             self._code_calls.add(self._names.peek_call(call))
         return await self.ask(call, reason)
@@ -172,11 +173,13 @@ class SessionApprovals:
         return isinstance(await self._steps.on_run_loop(intercepted, self._run, name, call), gate.Use)
 
     def was_asked(self, call: AdapterCall) -> bool:
+        """Return True if a call has an approval request or a denial. Pass it to the session, even without its tool."""
         name = self._names.peek_call(call)
         is_asked = self._question(name) is not None or bool(self._restarts(name))
         return is_asked or f"{name}/denied" in self._run.facts.steps
 
     def was_approved(self, call: AdapterCall) -> bool:
+        """Return True if a call was deferred for an approval before it started, as the calls of turn 0 always are."""
         name = self._names.peek_call(call)
         is_asked = self._question(name) is not None
         return not call.turn or is_asked or f"{name}/approved" in self._run.facts.steps
@@ -185,10 +188,12 @@ class SessionApprovals:
         return self._run.facts.questions.get(approval_id(self._run.step_key(name)))
 
     async def record_approval(self, call: AdapterCall) -> None:
+        """Record that the caller's own code has approved a call which is about to start. See `was_approved`."""
         if not self.was_approved(call):
             await self._steps.record(f"{self._names.local(self._names.peek_call(call))}/approved", None)
 
     async def check_unjournaled(self, call: AdapterCall) -> str | None:
+        """Admit a call that bypasses `AgentSession.tool`. Returns as `ask`. Raises UsageError if a fork holds it."""
         is_fork = fork_of(self._run.journal) is not None
         if is_fork and await self._steps.on_run_loop(intercepted, self._run, "", replace(call, is_journaled=False)):
             raise UsageError(as_steps.UNJOURNALED.format(tool=call.name, run=self._run.id))

@@ -67,6 +67,7 @@ class SessionRecording:
     def add(
         self, model: Callable[[], Model], request: Callable[[], ModelRequest], reply: Callable[[], ModelReply]
     ) -> None:
+        """Add a model request and its reply. The callbacks run only during a recording."""
         self._latest_request = request
         if not is_recording():
             return

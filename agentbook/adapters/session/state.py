@@ -109,7 +109,10 @@ class SessionState:
 
     @asynccontextmanager
     async def in_order(self, call: AdapterCall) -> AsyncGenerator[None]:
-        """Wait until the earlier callers have left this block, and prepare the state for a call."""
+        """Wait until the earlier callers have left this block, and prepare the state for a call.
+
+        `AgentSession.tool` enters it too. Enter it earlier if a hook or an approval could let a later call overtake.
+        """
         if not call.policy.state or self.is_callers_turn:
             yield
             return

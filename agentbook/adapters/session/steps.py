@@ -54,6 +54,7 @@ class StepNames:
         return as_steps.turn_label(turn, self.retries[turn])
 
     def place(self, turn: int, position: int | str | None = None) -> str:
+        """Return the suffix of a step name: ``2`` for turn 2, or ``2.1`` for the first tool call of that turn."""
         if position is None:
             return self.label(turn)
         return f"{self.label(turn)}.{position}"

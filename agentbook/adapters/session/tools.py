@@ -190,6 +190,10 @@ class SessionTools:
 
     @contextmanager
     def revealing_unknown(self, *errors: type[Exception]) -> Generator[None]:
+        """Convert errors of these types to `OutcomeUnknown` if they wrap a timeout or a lost connection.
+
+        Put it around an unsafe tool's function if the library turns these errors into results.
+        """
         try:
             with CallScope():
                 yield
