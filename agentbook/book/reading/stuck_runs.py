@@ -108,8 +108,8 @@ async def _at_rest(connection: Connection, run: RunSnapshot) -> Reason | None:
     if step.wait.questions:
         return None  # they have just been answered
     if step.wait.modes:
-        verb = "steer" if "steer" in step.wait.modes else "followup"
-        return Reason("wait", f"{text}.", f"{_command(verb, run)} TEXT", subject)
+        option = "" if "steer" in step.wait.modes else " --follow-up"
+        return Reason("wait", f"{text}.", f"{_command('control steer', run)} TEXT{option}", subject)
     return Reason("wait", f"{text}. {_MEANWHILE}", subject=subject)
 
 
@@ -181,5 +181,5 @@ async def _newest_record(connection: Connection, run: str, step: str) -> Record 
     return record
 
 
-def _command(verb: str, run: RunSnapshot) -> str:
-    return shlex.join(("agentbook", verb, run.run))
+def _command(command: str, run: RunSnapshot) -> str:
+    return f"agentbook {command} {shlex.quote(run.run)}"
