@@ -17,12 +17,13 @@ from urllib.parse import unquote, urlsplit
 
 from agentbook.agents.worker.event_loops import Loops
 from agentbook.base.clock import SystemClock
+from agentbook.base.concurrency import nap
 from agentbook.base.errors import ConfigError
 from agentbook.base.ids import text_token
 from agentbook.base.notices import notify
 from agentbook.durable.calls.named.step_functions import call
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.consumer import Consumer, ConsumerSource, nap
+from agentbook.durable.runs.consumer import Consumer, ConsumerSource
 from agentbook.durable.runs.liveness import needs_caller
 from agentbook.durable.runs.pending import ASKING, Waiting, waiting_in, waits_unannounced
 from agentbook.durable.runs.snapshots import RunSnapshot

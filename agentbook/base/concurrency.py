@@ -1,4 +1,4 @@
-"""Bounded concurrency for asyncio, and threads for calls that may block for long."""
+"""Helpers for asyncio tasks, and threads for calls that may block for long."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Collection
 from concurrent.futures import Future
-from typing import TypeVar
+from contextlib import suppress
+from typing import Any, TypeVar
 
 T = TypeVar("T")
 
@@ -25,6 +26,21 @@ async def for_each(items: Collection[T], limit: int, action: Callable[[T], Await
     finally:
         for task in tasks:
             task.cancel()
+
+
+async def stop_tasks(*tasks: asyncio.Future[Any] | None) -> None:
+    """Cancel the tasks and wait until they have ended. Their errors are discarded."""
+    started = [task for task in tasks if task is not None]
+    for task in started:
+        task.cancel()
+    await asyncio.gather(*started, return_exceptions=True)
+
+
+async def nap(event: asyncio.Event, seconds: float) -> None:
+    """Sleep for `seconds`, or until the event is set."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
 
 
 def start_thread(function: Callable[..., T], *args: object) -> Future[T]:

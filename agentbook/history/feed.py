@@ -15,6 +15,7 @@ from contextlib import aclosing
 from itertools import takewhile
 from typing import Any, NamedTuple, TypeVar
 
+from agentbook.base.concurrency import stop_tasks
 from agentbook.base.errors import JournalError
 from agentbook.base.ids import root_of
 from agentbook.durable.journal.records import Record, decode
@@ -249,10 +250,3 @@ def start_task(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     task = asyncio.create_task(work)
     task.add_done_callback(lambda done: done.cancelled() or done.exception())
     return task
-
-
-async def stop_tasks(*tasks: asyncio.Task[Any] | None) -> None:
-    started = [task for task in tasks if task is not None]
-    for task in started:
-        task.cancel()
-    await asyncio.gather(*started, return_exceptions=True)

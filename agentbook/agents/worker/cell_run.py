@@ -20,6 +20,7 @@ from agentbook.agents.worker.turn_claim import TurnClaim
 from agentbook.agents.worker.turn_task import TurnTask
 from agentbook.agents.worker.usage_tally import Tally
 from agentbook.base import codec
+from agentbook.base.concurrency import nap
 from agentbook.base.errors import CancelSignal, JournalUnavailable, RunEnded, Signal, Stale
 from agentbook.base.ids import CELL_CODE, new_claim_id
 from agentbook.base.settings import Settings
@@ -214,9 +215,7 @@ class HeldCell:
                     signal = await self._superseded()
                     if signal is not None:
                         return await self._end(signal)
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(connection.settings.heartbeat_every):
-                        await check_now.wait()
+                await nap(check_now, connection.settings.heartbeat_every)
                 check_now.clear()
         finally:
             unannounced.cancel()

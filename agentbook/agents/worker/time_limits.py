@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 
 from agentbook.agents.worker.turn import Turn
+from agentbook.base.concurrency import stop_tasks
 from agentbook.base.errors import HaltSignal
 from agentbook.durable.calls.debugging import debugged_time
 from agentbook.durable.journal.fenced_writer import Writer
@@ -69,10 +70,7 @@ async def in_time(turn: Turn, work: Callable[[], Coroutine[object, object, None]
                 await _end_turn(turn, *over)
         await working
     finally:
-        clock.cancel()
-        working.cancel()
-        # an exception that ends the turn is already propagating
-        await asyncio.gather(working, clock, return_exceptions=True)
+        await stop_tasks(clock, working)  # an exception that ends the turn is already propagating
 
 
 async def _time_over(turn: Turn, watch: Stopwatch) -> tuple[RunSnapshot, str] | None:

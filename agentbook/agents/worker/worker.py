@@ -20,6 +20,7 @@ from agentbook.agents.worker.task_delivery import TaskDelivery, end_waiting
 from agentbook.agents.worker.task_message import TaskMessage
 from agentbook.agents.worker.time_limits import has_unsafe_call
 from agentbook.agents.worker.who_executes_a_run import KnownCode, Owner
+from agentbook.base.concurrency import stop_tasks
 from agentbook.base.errors import FormatVersion
 from agentbook.base.settings import Settings
 from agentbook.durable.journal.fenced_writer import Writer
@@ -186,7 +187,7 @@ class Worker:
         async with self._registering:
             if kind in self._pulling:
                 del self._pulling[kind]
-                await _cancel_all([self._tasks.pop(kind)])
+                await stop_tasks(self._tasks.pop(kind))
                 await self._withdraw([kind])
                 self.known.forget(kind)
 
@@ -194,7 +195,7 @@ class Worker:
         """Stop taking tasks for good, and wait up to `timeout` seconds for those in progress. True if all finished."""
         self._drained = True
         await self._withdraw(self._offers)
-        await _cancel_all(self._tasks.values())
+        await stop_tasks(*self._tasks.values())
         for delivery in self._deliveries:
             if delivery.remote:
                 delivery.stop()  # the remote worker continues through another gateway
@@ -207,16 +208,14 @@ class Worker:
         if self._announcements is not None:
             await self._announcements.close()
         await self._withdraw(self._offers)
-        await _cancel_all(self._tasks.values())
+        await stop_tasks(*self._tasks.values())
         for delivery in list(self._deliveries):
             delivery.stop(0 if delivery.remote else self.grace)
         tasks = list(self._deliveries.values())
         if tasks:
             refusing = await wait_for_stop(tasks, self.writers(), self.grace)
-            for task in refusing:
-                # A tool is not ending. Without heartbeats, the task is redelivered after the ack wait.
-                task.cancel()
-            await asyncio.gather(*refusing, return_exceptions=True)
+            # A tool is not ending. Without heartbeats, the task is redelivered after the ack wait.
+            await stop_tasks(*refusing)
 
     def _fetch_seconds(self) -> float:
         """Return how long one fetch may occupy a concurrency slot: less if the task types must share few slots."""
@@ -353,13 +352,6 @@ async def wait_for_stop(
         stored = not any(writer.has_unsaved_outcomes for writer in writers)
         if not left or (before and stored):
             return left
-
-
-async def _cancel_all(pulling: Iterable[asyncio.Task[None]]) -> None:
-    tasks = list(pulling)
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def ensure_queue(connection: Connection, kind: str, ack_wait: float) -> float:

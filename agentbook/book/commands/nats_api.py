@@ -45,6 +45,7 @@ from typing import cast
 from pydantic import JsonValue
 
 from agentbook.base import codec
+from agentbook.base.concurrency import stop_tasks
 from agentbook.base.errors import (
     AgentbookError,
     ConfigError,
@@ -62,7 +63,6 @@ from agentbook.book.runtime.core import Core
 from agentbook.durable.runs import inputs
 from agentbook.durable.runs.consumer import SERVER_ERRORS
 from agentbook.durable.runs.inputs import StoredInput
-from agentbook.history.feed import stop_tasks
 from agentbook.jetstream.client.messages import Message
 from agentbook.jetstream.client.transport import Subscription
 

@@ -18,6 +18,7 @@ from weakref import WeakValueDictionary
 
 from agentbook import views
 from agentbook.base import codec
+from agentbook.base.concurrency import stop_tasks
 from agentbook.book.reading.outcome import info_of, until_over
 from agentbook.book.runtime.core import Core
 from agentbook.durable.journal.payloads import filled_to_show, references
@@ -27,7 +28,7 @@ from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
 from agentbook.durable.runs.snapshots import AGENT_STEP
 from agentbook.durable.runs.storage import Read, output_of
-from agentbook.history.feed import Subscriber, Until, start_task, stop_tasks
+from agentbook.history.feed import Subscriber, Until, start_task
 from agentbook.history.previews import Listener, Preview
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.outages import be_patient

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
+from agentbook.base.concurrency import nap
 from agentbook.base.errors import ConfigError, JournalFull, JournalUnavailable, UsageError
 from agentbook.durable.runs.storage import store
 from agentbook.jetstream.client.connection import Connection
@@ -159,14 +160,6 @@ class Consumer:
                 self.trouble.pop(run, None)
                 return True
         return False
-
-
-async def nap(stopping: asyncio.Event, seconds: float) -> None:
-    try:
-        async with asyncio.timeout(seconds):
-            await stopping.wait()
-    except TimeoutError:
-        pass
 
 
 def _key(delivery: Delivery) -> tuple[int, int]:

@@ -21,6 +21,7 @@ from typing import NamedTuple, cast
 
 from pydantic_core import to_json
 
+from agentbook.base.concurrency import nap
 from agentbook.jetstream.client.consumers import DurableConsumer, delete_consumer
 from agentbook.jetstream.client.messages import Message
 from agentbook.jetstream.client.refusals import (
@@ -360,7 +361,7 @@ class Puller:
                 if self._transport.up.is_set():
                     await asyncio.sleep(min(0.1, left))
                 else:
-                    await self._transport.wait_until_up(left)
+                    await nap(self._transport.up, left)
         return []
 
     async def close(self) -> None:

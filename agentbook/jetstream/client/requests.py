@@ -18,6 +18,7 @@ from typing import TypeVar, cast
 
 from pydantic_core import from_json, to_json
 
+from agentbook.base.concurrency import nap
 from agentbook.base.errors import JournalUnavailable
 from agentbook.jetstream.client.messages import Message
 from agentbook.jetstream.client.outages import Outages, is_patient
@@ -280,7 +281,7 @@ class RequestAttempts:
             await asyncio.sleep(min(self._pause * jitter, left))
             self._pause = min(self._pause * 2, 1.0)
         else:
-            await transport.wait_until_up(min(left, _RECONNECT_POLL_SECONDS))
+            await nap(transport.up, min(left, _RECONNECT_POLL_SECONDS))
         self._api.outages.failing(self._started, self.error)
         left = self._left()
         if left <= 0:

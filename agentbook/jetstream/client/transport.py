@@ -161,11 +161,6 @@ class Transport:
     def closed(self) -> bool:
         return self._client.is_closed
 
-    async def wait_until_up(self, timeout: float) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
-                await self.up.wait()
-
     async def leave_server(self) -> None:
         """Start reconnecting, to the next known address. Callers see the same as when the connection drops."""
         await self._client.force_reconnect()
