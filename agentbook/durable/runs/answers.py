@@ -7,7 +7,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from typing import Literal, NamedTuple, cast
 
@@ -34,7 +33,6 @@ from agentbook.durable.runs.inputs import StoredInput
 from agentbook.durable.runs.pending import asked_by, facts_asking, questions_of
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
-from agentbook.jetstream.client.messages import Message
 
 
 class Amendment(NamedTuple):
@@ -412,13 +410,6 @@ async def _resume_root(connection: Connection, run: str) -> None:
         await resume(connection, run)
 
 
-_POLL_SECONDS = 1.0
-"""Polling interval for an answer, in case its notification is lost."""
-
-_STORED_SECONDS = 0.02
-"""Delay after a notification, which can arrive just before the input is stored."""
-
-
 class AnswersFromInputs:
     """Reads the answers to a run's questions. Each answer is an input whose id contains the question's id.
 
@@ -467,25 +458,12 @@ class AwaitedAnswers(AnswersFromInputs):
         await super().deliver_early(question)
 
     async def __call__(self, question: str) -> SubmittedAnswer:
-        notified = asyncio.Event()
-
-        async def notify(_: Message) -> None:
-            notified.set()
-
-        # Storing an answer also publishes a core NATS message, which serves only as a signal to read the input.
         subject = self._connection.names.subject("input", self._run, ">")
-        subscription = await self._connection.subscribe(subject, notify)
-        try:
+        async with self._connection.notices(subject) as noticed:
             while True:
                 answer = await self.so_far(question)
                 if answer is not None:
                     return answer
-                notified.clear()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_POLL_SECONDS):
-                        await notified.wait()
-                    await asyncio.sleep(_STORED_SECONDS)
+                await inputs.wait_for_change(noticed)
                 if question in self._asked:
                     await self.deliver_early(self._asked[question])
-        finally:
-            await subscription.close()

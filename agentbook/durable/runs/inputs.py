@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Collection
+from contextlib import suppress
 from functools import partial
 from typing import Literal, NamedTuple, cast, get_args
 
@@ -22,6 +23,7 @@ from pydantic import BaseModel, ConfigDict, JsonValue, ValidationError
 from pydantic_core import from_json
 
 from agentbook.base import codec
+from agentbook.base.concurrency import nap
 from agentbook.base.errors import (
     ConfigError,
     JournalError,
@@ -58,7 +60,6 @@ from agentbook.durable.runs.storage import compare_and_swap
 from agentbook.durable.runs.wake_conditions import MODES, Arrival, message_wakes
 from agentbook.durable.runs.write_notices import empty_queues
 from agentbook.jetstream.client.connection import Connection
-from agentbook.jetstream.client.messages import Message
 from agentbook.jetstream.client.refusals import Stored
 from agentbook.jetstream.client.streams import INPUTS, REPLACE
 
@@ -721,18 +722,10 @@ async def outcome(connection: Connection, current: StoredInput, timeout: float |
 
     Raises `RunEnded` if the input no longer exists, for example because the run was purged.
     """
-    moved = asyncio.Event()
-
-    async def wake(_: Message) -> None:
-        moved.set()
-
-    # Each state change also publishes a core NATS message, which serves only as a signal to read the input.
     subject = _subject(connection, current.run, current.step, current.request_id)
-    subscription = await connection.subscribe(subject, wake)
-    try:
-        async with asyncio.timeout(timeout):
+    with suppress(TimeoutError):
+        async with connection.notices(subject) as noticed, asyncio.timeout(timeout):
             while not current.settled:
-                moved.clear()
                 latest = await get(connection, current.run, current.step, current.request_id)
                 if latest is None:
                     raise RunEnded(
@@ -740,19 +733,18 @@ async def outcome(connection: Connection, current: StoredInput, timeout: float |
                         "the input was settled more than seven days ago."
                     )
                 current = latest
-                if current.settled:
-                    break
-                try:
-                    async with asyncio.timeout(_POLL_SECONDS):
-                        await moved.wait()
-                    await asyncio.sleep(_STORED_SECONDS)
-                except TimeoutError:
-                    pass
-    except TimeoutError:
-        pass
-    finally:
-        await subscription.close()
+                if not current.settled:
+                    await wait_for_change(noticed)
     return current
+
+
+async def wait_for_change(noticed: asyncio.Event) -> None:
+    """Wait until an input may have changed. `noticed` comes from `Connection.notices` for the input's subject."""
+    # Each state change also publishes a core NATS message, which serves only as a signal to read the input.
+    await nap(noticed, _POLL_SECONDS)
+    if noticed.is_set():
+        await asyncio.sleep(_STORED_SECONDS)
+        noticed.clear()
 
 
 async def check_asked(connection: Connection, run: RunSnapshot, question: str) -> None:
