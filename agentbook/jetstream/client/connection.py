@@ -414,11 +414,13 @@ class Connection:
 
     async def count_from(self, stream: str, start: int) -> int:
         """Return the number of a stream's messages at or after sequence `start`, according to any replica."""
-        return await reading.count_from(self.api, self.names.stream(stream), start)
+        batch, more = await reading.read_page(self.api, self.names.stream(stream), ">", start, count=1)
+        return len(batch) + more
 
     async def page(self, stream: str, start: int) -> list[Stored]:
         """Read the next messages of all subjects, from sequence `start`. The replica that answers may lag."""
-        return await reading.one_page(self.api, self.names.stream(stream), start)
+        batch, _ = await reading.read_page(self.api, self.names.stream(stream), ">", start)
+        return batch
 
     @property
     def blobs(self) -> Blobs:

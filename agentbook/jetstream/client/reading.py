@@ -16,7 +16,6 @@ import re
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from typing import NamedTuple, cast
 
 from pydantic_core import to_json
@@ -34,7 +33,7 @@ from agentbook.jetstream.client.refusals import (
     Stored,
     Undecided,
 )
-from agentbook.jetstream.client.requests import Api, Requests
+from agentbook.jetstream.client.requests import Api
 from agentbook.jetstream.client.transport import Inbox, Transport
 
 log = logging.getLogger(__name__)
@@ -110,11 +109,9 @@ async def pages(
         JournalUnavailable: A page did not arrive before the deadline.
     """
     reached = start - 1
-    page_count = min(count or _BATCH, _BATCH)
     short = 0
     while upto is None or reached < upto:
-        ask = partial(_page, api.requests, stream, subject, reached + 1, size or _BATCH_BYTES, page_count)
-        batch, more = await api.decided(ask, f"a read of {stream}")
+        batch, more = await read_page(api, stream, subject, reached + 1, size, count)
         for stored in batch:
             if upto is not None and stored.seq > upto:
                 raise ShortRead(stream, subject, reached, upto)
@@ -134,32 +131,25 @@ async def pages(
         await asyncio.sleep(0.01 * 2**short)
 
 
-async def one_page(api: Api, stream: str, start: int) -> list[Stored]:
-    ask = partial(_page, api.requests, stream, ">", start, _BATCH_BYTES, _BATCH)
-    batch, _ = await api.decided(ask, f"a read of {stream}")
-    return batch
-
-
-async def count_from(api: Api, stream: str, start: int) -> int:
-    ask = partial(_page, api.requests, stream, ">", start, _BATCH_BYTES, 1)
-    batch, more = await api.decided(ask, f"a read of {stream}")
-    return len(batch) + more
-
-
-async def _page(
-    requests: Requests, stream: str, subject: str, start: int, size: int, count: int, _: float
+async def read_page(
+    api: Api, stream: str, subject: str, start: int, size: int | None = None, count: int | None = None
 ) -> tuple[list[Stored], int]:
     """Return a page of messages, and the number of those that follow it."""
-    body = {"seq": start, "next_by_subj": subject, "batch": count, "max_bytes": size}
-    page: list[Message] = []
-    end = await requests.call(f"$JS.API.DIRECT.GET.{stream}", to_json(body), _PAGE_TIMEOUT, page=page)
-    if end.status == "204":
-        batch = [_stored(message) for message in page]
-        pending = int(end.headers.get("Nats-Num-Pending", "0"))
-        return batch, pending
-    if end.status == "404":
-        return [], 0
-    raise Undecided(_status_of(end))
+    count = min(count or _BATCH, _BATCH)
+    body = {"seq": start, "next_by_subj": subject, "batch": count, "max_bytes": size or _BATCH_BYTES}
+
+    async def ask(_: float) -> tuple[list[Stored], int]:
+        page: list[Message] = []
+        end = await api.requests.call(f"$JS.API.DIRECT.GET.{stream}", to_json(body), _PAGE_TIMEOUT, page=page)
+        if end.status == "204":
+            batch = [_stored(message) for message in page]
+            pending = int(end.headers.get("Nats-Num-Pending", "0"))
+            return batch, pending
+        if end.status == "404":
+            return [], 0
+        raise Undecided(_status_of(end))
+
+    return await api.decided(ask, f"a read of {stream}")
 
 
 def _status_of(message: Message) -> str:
