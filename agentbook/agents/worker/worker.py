@@ -10,7 +10,6 @@ from collections.abc import AsyncGenerator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager
 from contextvars import Context
 from functools import partial
-from typing import cast
 
 from pydantic import ValidationError
 
@@ -267,8 +266,7 @@ class Worker:
 
     async def _has_other_tasks(self) -> bool:
         """Return True if the queue has more than one task. A consumer's backlog would leave out the redeliveries."""
-        queue = await self.loops.user.info(TASKS)
-        state = cast("dict[str, int]", queue["state"])
+        state = await self.loops.user.state(TASKS)
         return state["messages"] > 1
 
     def host(self, delivery: TaskDelivery, *, handed: bool) -> asyncio.Task[None]:

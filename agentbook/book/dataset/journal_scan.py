@@ -8,13 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
-from typing import cast
 
 from agentbook.base.ids import root_of
 from agentbook.book.runtime.services import Runtime
 from agentbook.durable.journal.reader import read_stored
 from agentbook.durable.runs.snapshots import RunSnapshot
-from agentbook.jetstream.client.refusals import Json, Stored
+from agentbook.jetstream.client.refusals import Stored
 from agentbook.jetstream.client.streams import JOURNAL
 
 BUFFER_BYTES = 32 * 1024 * 1024
@@ -72,8 +71,7 @@ class JournalScan:
         self._call = runtime.service.call
         self._connection = runtime.connection
         # The end comes first: a run that grows in between then stays incomplete, and is read by subject.
-        info = self._call(self._connection.info, JOURNAL)
-        self._end = cast("int", cast("Json", info["state"])["last_seq"])
+        self._end = self._call(self._connection.state, JOURNAL)["last_seq"]
         counts = self._call(self._connection.subjects, JOURNAL, self._connection.names.journal("*", "*"))
         self._trees: dict[str, JournalTree] = {}
         for subject, count in counts.items():

@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import NamedTuple, cast, get_args
+from typing import NamedTuple, get_args
 
 from pydantic import BaseModel, ValidationError
 
@@ -165,7 +165,7 @@ class MetricsReader:
             WAITS: {(kind,): len(times[kind]) for kind in ASKING},
             WAIT_AGE: {(kind,): age(min(times[kind], default=None)) for kind in kinds},
             TASK_AGE: {(): age(await self._oldest_task())},
-            DEAD_LETTERS: {(): await self._state(DEAD, "messages")},
+            DEAD_LETTERS: {(): (await self._connection.state(DEAD))["messages"]},
         }
 
     async def _read_pending(self, run: _OpenRun) -> None:
@@ -187,7 +187,8 @@ class MetricsReader:
     async def _counters(self) -> Reading:
         connection = self._connection
         subject = self._connection.names.memo("$book", "metrics")
-        totals = _Totals(upto=max(0, await self._state(JOURNAL, "last_seq") - _FIRST_RECORDS))
+        state = await self._connection.state(JOURNAL)
+        totals = _Totals(upto=max(0, state["last_seq"] - _FIRST_RECORDS))
         memo = await connection.last(MEMO, subject)
         if memo is not None:
             with suppress(ValidationError):
@@ -210,9 +211,6 @@ class MetricsReader:
                 else:
                     reading[TOKENS][model, name] = amount
         return reading
-
-    async def _state(self, stream: str, field: str) -> int:
-        return cast("dict[str, int]", (await self._connection.info(stream))["state"])[field]
 
 
 def _degraded(faults: list[ReplicaFault]) -> Reading:

@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, cast
+from typing import IO
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 from zlib import error as zlib_error
 
@@ -363,12 +363,11 @@ async def _refuse_if_open(connection: Connection) -> None:
 
 async def _state(connection: Connection, base: str) -> dict[str, int]:
     try:
-        info = await connection.api.call(f"STREAM.INFO.{connection.names.stream(base)}")
+        return await connection.state(base)
     except ApiError as error:
         if error.code != STREAM_NOT_FOUND:
             raise
         return {}
-    return cast("dict[str, int]", info["state"])
 
 
 async def _last(connection: Connection, base: str) -> int:

@@ -12,7 +12,6 @@ import logging
 import time
 from contextlib import suppress
 from datetime import datetime, timedelta
-from typing import cast
 
 from pydantic import BaseModel, ValidationError
 
@@ -98,8 +97,7 @@ class Ages:
         old = [mark for mark in count.marks if seconds - mark[0] > self._retention]
         marks = old[-1:] + count.marks[len(old) :]
         if not marks or seconds - marks[-1][0] > self._retention / _MARKS:
-            info = await connection.info(RUNS)
-            state = cast("dict[str, int]", info["state"])
+            state = await connection.state(RUNS)
             marks.append((seconds, state["last_seq"]))
         updated = _Count(at=now, seconds=seconds, marks=marks)
         try:

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from functools import lru_cache
 from itertools import groupby
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from pydantic import BaseModel, ValidationError
 
@@ -157,10 +157,10 @@ class RunIndex:
         saved = await _load(connection)
         segments = await recount(connection, await _anchored(connection, saved))
         index = cls(connection, segments, report)
-        last_seq, messages = await _stream_state(connection)
-        size = max(SEGMENT_SIZE, messages // _SEGMENTS)
+        state = await connection.state(RUNS)
+        size = max(SEGMENT_SIZE, state["messages"] // _SEGMENTS)
         await index._merge(size)
-        await index._extend(last_seq, messages, size)
+        await index._extend(state["last_seq"], state["messages"], size)
         if index.segments != saved:
             await index._save()
         return index
@@ -208,7 +208,7 @@ class RunIndex:
 
     async def _catch_up(self) -> None:
         """Read the newest snapshots. This must follow the reading of a segment, which a run may just have left."""
-        last_seq, _ = await _stream_state(self.connection)
+        last_seq = (await self.connection.state(RUNS))["last_seq"]
         if last_seq <= self.reached:
             return
         async for stored in storage.scan(self.connection, _ALL, self.reached + 1, last_seq):
@@ -370,12 +370,6 @@ async def _anchored(connection: Connection, saved: Sequence[Segment]) -> list[Se
             verified = segment.span._replace(last=seq)
             return [*segments, segment._replace(span=verified)]
     return []
-
-
-async def _stream_state(connection: Connection) -> tuple[int, int]:
-    info = await connection.info(RUNS)
-    state = cast("dict[str, int]", info["state"])
-    return state["last_seq"], state["messages"]
 
 
 async def _read_segment(connection: Connection, span: Span) -> Segment:

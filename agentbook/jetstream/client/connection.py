@@ -496,6 +496,10 @@ class Connection:
         """Return the stream's ``config`` and ``state`` from its leader. Raises `ApiError` if it does not exist."""
         return await self.api.call(f"STREAM.INFO.{self.names.stream(stream)}")
 
+    async def state(self, stream: str) -> dict[str, int]:
+        """Return the ``state`` of `info`, which has counters such as ``messages`` and ``last_seq``."""
+        return cast("dict[str, int]", (await self.info(stream))["state"])
+
     async def close(self) -> None:
         """Close the connection. Requests in flight raise `Undecided`."""
         if self._probing is not None:
