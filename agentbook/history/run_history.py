@@ -126,6 +126,7 @@ class History:
         reclaims: each time that a process has fenced its own earlier claim, in order.
         rollbacks: the events that start a rollback or record a compensation, in order.
         sub_agents: the histories that it has adopted, by run id.
+        parent: the call that has started this sub-agent, once `adopt` has linked it.
         claims: the claims of those processes, and the records that ended or fenced each.
         agents: the sequence and the agent's name of each step that names its agent.
         tries: the executions of its edited `journaled` blocks.
@@ -151,7 +152,7 @@ class History:
         self.sub_agents: dict[str, History] = {}
         self._positions = Positions()
         self._tally = EventTally()
-        self._parent: Call | None = None
+        self.parent: Call | None = None
         self._seqs: list[int] = []
         self._requests = RequestLog()
         self._by_seq: dict[int, Event] = {}
@@ -227,7 +228,7 @@ class History:
         """Link the sub-agent that `call` has started. Its calls, also later ones, get positions below it."""
         assert call.child is not None, "the call has started a sub-agent"
         self.sub_agents[call.child] = child
-        child._parent = call
+        child.parent = call
         child._log.parent = self._log
         child._log.renumber()
         self._tally.below[call.child or call.key] = child._tally
@@ -267,11 +268,6 @@ class History:
             if call.step == step and call.iteration == latest.iteration:
                 return call.own_position
         return self._positions.foresee(step, latest, is_model=is_model)
-
-    @property
-    def parent(self) -> Call | None:
-        """The call that has started this sub-agent, once `adopt` has linked it."""
-        return self._parent
 
     def number_of(self, seq: int) -> int:
         """Convert a record's sequence, which all runs of a book share, to its number within this run, from 1."""
@@ -348,7 +344,7 @@ class History:
     def _list(self, call: Call, event: Event) -> None:
         self.calls.append(call)
         call.order = len(self.calls)
-        call.parent = self._parent
+        call.parent = self.parent
         role = self._roles.get(call.step or "")
         self._positions.assign(call, event, by_adapter=bool(role and role.form))
 

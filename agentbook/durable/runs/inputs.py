@@ -499,10 +499,7 @@ class Placement:
     @property
     def placed(self) -> list[str]:
         """The ids of the inputs added to the conversation by any attempt of this turn. The commit lists them."""
-        request_ids: list[str] = []
-        for _, attempt in sorted(self._writer.fold.attempts.items()):
-            request_ids += [record.request_id for record in attempt.placed]
-        return request_ids
+        return [record.request_id for record in self._records()]
 
     async def place(
         self, mode: str, position: int, *more: str, first: Collection[str] = (), others: bool = True
@@ -619,7 +616,7 @@ class Placement:
 
     def _records(self) -> list[InputPlaced]:
         records: list[InputPlaced] = []
-        for attempt in self._writer.fold.attempts.values():
+        for _, attempt in sorted(self._writer.fold.attempts.items()):
             records += attempt.placed
         return records
 
