@@ -27,12 +27,13 @@ from typing import cast
 
 from pydantic import ValidationError
 
+from agentbook.base.concurrency import nap
 from agentbook.base.failpoints import failpoint
 from agentbook.base.settings import Settings
 from agentbook.durable.journal.reader import RunCache
 from agentbook.durable.journal.records import Commit, timestamp
 from agentbook.durable.runs import control, early_answers, storage
-from agentbook.durable.runs.consumer import SERVER_ERRORS, Consumer, ConsumerSource, nap
+from agentbook.durable.runs.consumer import SERVER_ERRORS, Consumer, ConsumerSource
 from agentbook.durable.runs.dispatching import ensure
 from agentbook.durable.runs.events import StepEvent, event_of
 from agentbook.durable.runs.events import decode as decode_event
