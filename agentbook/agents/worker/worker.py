@@ -101,7 +101,8 @@ class Worker:
 
     @property
     def holding(self) -> list[str]:
-        return sorted(delivery.run for delivery in self._deliveries)
+        """The runs whose tasks are in progress. Thread-safe."""
+        return sorted(delivery.run for delivery in list(self._deliveries))
 
     def writers(self) -> list[Writer]:
         """Return the writers of the turns in progress. Thread-safe."""

@@ -42,7 +42,7 @@ def test_an_empty_wait_or_a_past_instant_does_not_wait(given):
 @pytest.mark.parametrize(
     ("given", "said"),
     [
-        ({"until": datetime(2026, 1, 2)}, "a nap until 2026-01-02 00:00:00 has no time zone"),
+        ({"until": datetime(2026, 1, 2)}, "a wait until 2026-01-02 00:00:00 has no time zone"),
         ({"until": NOW + timedelta(days=4000)}, "longer than ten years"),
         ({"delay": 1000 * 86_400 * 365}, "31,536,000,000 s is longer than ten years: delay is in seconds"),
         ({"delay": -4e8}, "longer than ten years"),
@@ -52,7 +52,7 @@ def test_an_empty_wait_or_a_past_instant_does_not_wait(given):
 )
 def test_an_invalid_instant_is_rejected_with_a_reason(given, said):
     with pytest.raises(ConfigError, match=said):
-        instant(NOW, what="a nap", **given)
+        instant(NOW, **given)
 
 
 @pytest.mark.parametrize(
