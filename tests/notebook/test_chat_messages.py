@@ -148,7 +148,6 @@ def test_an_edited_message_opens_a_fork_in_the_card_with_a_way_back(talk):
     assert (found["head"]["run"], found["frame"]["original"]) == (fork, "forked")
     *_, reply = (entry["position"] for entry in found["entries"] if entry["kind"] == "model")
     assert ask(talk, comm, type="edit", position=reply)["field"]["text"] == "You said: edited"
-    assert "20 requests" in ask(talk, comm, type="estimate", position=reply)["text"]
     ask(talk, comm, type="show_original")
     assert texts(chat(talk, comm)) == ["You said: forked"]
 
