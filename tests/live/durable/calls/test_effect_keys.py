@@ -447,7 +447,7 @@ def test_the_printed_command_names_its_key_whatever_its_text(book, key):
 
     book.redact("hunter22")
     halt_of(run := book.start(checkout))
-    _, _, word, *_ = shlex.split(str(book.effects()).rpartition("unknown: ")[2])
+    word, *_ = shlex.split(str(book.effects()).rpartition("unknown: agentbook effects resolve ")[2])
     assert not word.startswith("-")
     book.resolve_key(word, value=None)
     run.wait()
