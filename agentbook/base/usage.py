@@ -132,7 +132,7 @@ def _plus(one: float | None, other: float | None) -> float | None:
 
 
 class Spent(BaseModel, frozen=True):
-    """The stored form of a `Usage` in a commit. It has only the amounts that a budget checks."""
+    """A `Usage` as a commit stores it. It has only the amounts that a budget checks."""
 
     # The schema is built lazily, because most processes never read one.
     model_config = ConfigDict(extra="forbid", ser_json_inf_nan="constants")

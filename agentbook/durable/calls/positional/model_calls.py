@@ -94,7 +94,7 @@ class ModelCalls:
         record = await self._writer.append(draft(ModelResponse, response), what=f"the response of {name}")
         failpoint("after_model", record.iteration, name)
         counts.report(position, name, "ran")
-        # Return the stored form and not the original object, so that the first execution and a replay see equal values.
+        # Decode the record instead of returning the original, so that this execution and a replay see equal values.
         return cast("Response", codec.decode(copied(record.response)))
 
     async def _admit_request(self, new: _NewRequest) -> gate.Use | None:
