@@ -83,7 +83,7 @@ export class Tries {
     this.fork.hidden = !fork;
     this.back.hidden = !original;
     this.bar.classList.toggle("ab-why", !lead && !news);
-    this.bar.hidden = !(lead || news || fork || reads?.html || tries?.html || tries?.compare);
+    this.bar.hidden = !(lead || news || fork || reads?.html || tries?.html || (tries?.compare && tries.is_start));
     if (differs((each) => [each.state, each.ended])) this.showComparison(!this.comparison.hidden && !this.compare.hidden);
   }
 

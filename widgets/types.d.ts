@@ -121,7 +121,7 @@ declare namespace ab {
     id: string;
     parent: string | null;
     after: string | null;
-    kind: "person" | "agent" | "call" | "model" | "question" | "note" | "handover" | "stretch";
+    kind: "person" | "agent" | "call" | "model" | "question" | "note" | "handover" | "stretch" | "figures";
     opens: boolean;
     position: string | null;
     html: string;
@@ -190,6 +190,7 @@ declare namespace ab {
     newest: string;
     compare?: string;
     is_outdated?: boolean;
+    is_start?: boolean;
     effects: Effect[];
     more_effects: number;
     html: string;

@@ -509,7 +509,8 @@ class CardWidget(LiveWidget):
     def _frame(self) -> Frame:
         card = self._card
         chat = self._chat()
-        frame = frame_below_cell(chat, card.typed) if card.tab == "chat" else chat.frame
+        is_first = card.tab == "chat" and not card.message
+        frame = frame_below_cell(chat, card.typed) if is_first else chat.frame
         frame = replace(frame, fork=self._forks.get(card.run.id))
         if self._right != "run":  # the author has displayed the fork, and not its original
             frame = replace(frame, original=None)

@@ -15,6 +15,7 @@ from itertools import groupby, starmap
 
 from agentbook.views import markdown
 from agentbook.views.html import breakable, figure
+from agentbook.views.reads import with_code
 from agentbook.views.untrusted_text import prose, visible
 from agentbook.views.words import NOT_CALLS, plural
 
@@ -111,6 +112,7 @@ class SideBySide:
         result: the output of each run, or the reason why it has none.
         totals: the status, tokens, cost and duration of each run.
         omitted: a sentence about the further messages of one run, which the other attributes leave out.
+        why: a sentence on why the second run was started, if it is the first one's next try.
     """
 
     names: tuple[str, str]
@@ -120,6 +122,7 @@ class SideBySide:
     result: Pair
     totals: tuple[str, str]
     omitted: str = ""
+    why: str = ""
 
     @property
     def full_summary(self) -> str:
@@ -128,9 +131,7 @@ class SideBySide:
     def text(self) -> str:
         sides = zip("-+", self.names, self.totals, strict=True)
         lines = [f"{sign} {visible(name)}: {totals}" for sign, name, totals in sides]
-        lines += [*_lines(self.result), "", self._caption()]
-        if self.omitted:
-            lines.append(self.omitted)
+        lines += [*_lines(self.result), "", *filter(None, [self.why, self._caption(), self.omitted])]
         lines += [f"{visible(pair.label)}: {_marked(pair, in_text, removed=True, added=True)}" for pair in self.setup]
         for folded, pairs in self._groups():
             if folded:
@@ -142,7 +143,10 @@ class SideBySide:
 
     def html(self) -> str:
         """Render a self-contained fragment without scripts. All text from the runs is escaped."""
-        shown = self._answers() + f'<div class="ab-setup"><b>{escape(self._caption())}</b></div>'
+        shown = self._answers()
+        if self.why:
+            shown += f'<div class="ab-setup">{with_code(self.why, "`")}</div>'
+        shown += f'<div class="ab-setup"><b>{escape(self._caption())}</b></div>'
         if self.omitted:
             shown += f'<div class="ab-setup">{escape(self.omitted)}</div>'
         for pair in self.setup:

@@ -13,7 +13,7 @@ from pydantic import JsonValue
 
 from agentbook.base import codec
 from agentbook.base.errors import MissingExtra, UsageError
-from agentbook.base.ids import root_of
+from agentbook.base.ids import root_of, try_id, try_number
 from agentbook.book.batches.comparison import BatchComparison, compare_batches, kind_of
 from agentbook.book.reading.export import LoadedRun
 from agentbook.book.run import Run, as_loaded
@@ -26,6 +26,7 @@ from agentbook.models.plain_values import MAX_CELLS, of_stored
 from agentbook.views import tables, words
 from agentbook.views.comparison import Pair, SideBySide, aligned, word_diff
 from agentbook.views.run_facts import facts_of
+from agentbook.views.tries import because
 from agentbook.views.untrusted_text import sentence, visible
 from agentbook.views.values import MOST_EXPANSION
 
@@ -106,7 +107,10 @@ class Comparison:
     def __init__(self, runs: Sequence[_Outline]) -> None:
         self._runs = runs
         compared = [_side_by_side(runs[0], other) for other in runs[1:]]
-        self._views = [view for view, _ in compared]
+        self._views = [
+            replace(view, why=_why(runs[0].snapshot, other.snapshot))
+            for (view, _), other in zip(compared, runs[1:], strict=True)
+        ]
         self._points = [point for _, point in compared]
         self.summary: str = "\n".join(view.full_summary for view in self._views)
         self.diverges_at: str | None = self._points[0]
@@ -284,6 +288,15 @@ def _side_by_side(first: _Outline, second: _Outline) -> tuple[SideBySide, str | 
     if left_rest:
         return replace(view, omitted=_further("first", left_rest)), point or left_rest[0].position
     return replace(view, omitted=_further("second", right_rest)), point
+
+
+def _why(first: RunSnapshot, second: RunSnapshot) -> str:
+    """Say why the second run was started, if it is the try that has followed the first."""
+    number = try_number(second.run)
+    reasons = second.as_try.changes if second.as_try else ()
+    if not reasons or second.run != try_id(first.run, try_number(first.run) + 1):
+        return ""
+    return f"Try {number} ran because {because(reasons)}.".replace("\0", "`")
 
 
 def _shared_lengths(first: Sequence[Call], second: Sequence[Call]) -> tuple[int, int]:

@@ -134,7 +134,6 @@ class _Comparer:
         previous = await self._exchanges(facts.previous) if facts.previous else {}
         return replace(
             facts,
-            known=frozenset(previous),
             changes=await self._changes(facts),
             reused={message: sum(map(_is_reused, exchange)) for message, exchange in own.items()},
             reads={None: _reads(calls), **{message: _reads(exchange) for message, exchange in own.items()}},

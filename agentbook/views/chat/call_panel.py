@@ -87,7 +87,7 @@ class Panel:
 
     @cached_property
     def figures(self) -> str:
-        """The pictures that the call returned or displayed, which stay below its row."""
+        """The pictures that the call returned or displayed, which stay in sight when its row folds."""
         return "".join(values.render_parts(value, SAVED, tables=False) for value in self._shown)
 
     @cached_property

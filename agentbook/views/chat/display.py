@@ -99,9 +99,12 @@ class Chat:
 
     @property
     def entries(self) -> tuple[Entry, ...]:
-        """The messages, tool calls and steps, and the requests in which a model did more than answer."""
+        """The messages, tool calls and steps, and the requests in which a model did more than answer.
+
+        Errors that the run has got past, and approvals that were granted unchanged, are only in the timeline.
+        """
         shown = (entry for entry in self.rows if entry.kind != "model" or entry.did)
-        return tuple(entry for entry in shown if not (entry.kind == "call" and entry.asked))
+        return tuple(entry for entry in shown if not entry.asked or (entry.kind == "person" and not entry.approval))
 
     def to_json(self) -> Message:
         renamed = {"rows": "entries"}
@@ -172,7 +175,7 @@ def _html_news(frame: Frame, *, advises_rerun: bool) -> str:
 
 def _html_conversation(chat: Chat) -> str:
     saved = _saved_entries(chat)
-    entries = [placed.entry for placed in saved if placed.entry.kind != "stretch"]
+    entries = [placed.entry for placed in saved if placed.entry.kind not in ("stretch", "figures")]
     hidden = len(chat.rows) - len(entries)
     parts: list[str] = []
     if hidden:
@@ -255,7 +258,9 @@ def _html_entries(layout: Sequence[PlacedEntry], panels: Mapping[str, str]) -> l
     for placed in reversed(layout):
         entry = placed.entry
         pictures = entry.panel.figures if entry.panel else entry.attachments or ""
-        tables = entry.panel.tables if entry.panel else ""
+        if entry.has_figures_below:
+            pictures = ""
+        tables = entry.panel.tables if entry.panel and entry.kind != "figures" else ""
         room -= len(pictures) + len(tables)
         if (pictures or tables) and room < 0:
             pictures, tables = "", _OMITTED
@@ -277,7 +282,12 @@ def _html_entry(placed: PlacedEntry, pictures: str = "", tables: str = "", panel
         kind += " ab-past"
     if entry.kind == "stretch":
         return f'<div class="{kind}">{_html_counted_line(entry)}</div>'
+    if entry.kind == "figures":
+        caption = f'<bdi class="ab-position">{escape(entry.label)}</bdi> <bdi>{escape(entry.who)}</bdi>'
+        return f'<div class="{kind}">{pictures}{tables}{_wrapped("ab-label", caption)}</div>'
     if entry.panel:
+        if placed.is_finished:
+            kind += " ab-finished"
         if placed.is_folded:
             kind += " ab-hides-calls"
         return f'<div class="{kind}">{_html_call(placed, pictures, tables, panel)}</div>'
@@ -439,10 +449,8 @@ def render_text(chat: Chat) -> str:
     for entry in chat.entries:
         margins[entry.id] = margins.get(entry.parent, "") + "    "
     for entry in chat.entries[-SHOWN:]:
-        is_long_approval = entry.kind == "question" and entry.fields is not None
-        if not (entry.asked and (entry.tone == "bad" or entry.note or is_long_approval)):
-            margin = margins.get(entry.parent, "")
-            lines += ["", *(margin + line for line in _text_entry(entry))]
+        margin = margins.get(entry.parent, "")
+        lines += ["", *(margin + line for line in _text_entry(entry))]
     for ask in chat.asks:
         lines += ["", *_text_ask(ask)]
     if tries:
@@ -545,7 +553,7 @@ def _sent(layout: Sequence[PlacedEntry]) -> list[JsonValue]:
     for placed, shown in zip(layout, _html_entries(layout, {}), strict=True):
         entry = placed.entry
         place = {"id": entry.id, "parent": placed.parent, "after": placed.after}
-        opens = entry.request is not None and not entry.note
+        opens = entry.is_follow_up
         sent.append({**place, "kind": entry.kind, "position": entry.position, "opens": opens, "html": shown})
     return sent
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 
 from agentbook.base import ids
 from agentbook.base.ids import CELL_REQUEST
@@ -14,6 +15,9 @@ from agentbook.views.chat.display import Chat
 from agentbook.views.chat.types import Ask, Box, Entry
 from agentbook.views.reads import reads_line
 from agentbook.views.tries import TryFacts
+from agentbook.views.untrusted_text import sentence
+
+_TITLE = 120  # characters
 
 OPENING = ids.OPENING
 """Stands for the request id of a run's input, which has none."""
@@ -35,8 +39,18 @@ def exchange_of(chat: Chat, message: str | None, typed: str | None = None) -> Ch
     """
     if message is None:
         return ChatExchange(chat, is_current=True)
-    exchange = _exchange_of(chat, message)
+    exchange = _exchange_of(_with_title(chat, message), message)
     return replace(exchange, chat=_with_note(_without_message(exchange.chat, typed), message))
+
+
+def _with_title(chat: Chat, message: str) -> Chat:
+    """Name a later exchange after its own message."""
+    read = (entry.text for entry in chat.rows if entry.request == message)
+    queued = (status.text for status in chat.queue if status.id == message)
+    text = next(chain(read, queued), "")
+    if message == OPENING or not text.strip():
+        return chat
+    return replace(chat, frame=replace(chat.frame, title=sentence(text, _TITLE)))
 
 
 def _without_message(chat: Chat, typed: str | None) -> Chat:
@@ -51,7 +65,7 @@ def _without_message(chat: Chat, typed: str | None) -> Chat:
 
 
 def frame_below_cell(chat: Chat, typed: str | None) -> Frame:
-    """Return the frame of a notebook's card. If its title only repeats the question, it names the agent instead."""
+    """Return the frame of a run's first card. If its title only repeats the question, it names the agent instead."""
     frame = chat.frame
     if not frame.agent or frame.title == chat.head.run:
         return frame
@@ -125,8 +139,7 @@ def _starts_exchange(rows: Sequence[Entry], index: int) -> bool:
     entry = rows[index]
     if entry.request is None or not entry.request.startswith(CELL_REQUEST):
         return False
-    is_steer = bool(entry.note)
-    return not is_steer or rows[index - 1].kind == "agent"
+    return entry.is_follow_up or rows[index - 1].kind == "agent"
 
 
 def _unread(chat: Chat, message: str) -> ChatExchange:

@@ -1,8 +1,8 @@
 """Arranges the entries of a chat, so that finished work takes little room and the answer is in sight.
 
 Work in progress is shown in full. Once its exchange has finished, a call is one line, and a long stretch of routine
-calls is one counted line. A call that was replayed, has failed, is unsafe or has drawn a figure is never hidden.
-An approval shares one line with its answer.
+calls is one counted line. A call that was replayed, has failed or is unsafe is never hidden. The figures that the calls
+have drawn follow the answer. An approval shares one line with its answer.
 """
 
 from __future__ import annotations
@@ -22,6 +22,9 @@ _MOST = 100
 
 _REMARK = 300
 """A text between two calls folds with them if it has at most this many characters. A longer one may be the answer."""
+
+_MOST_FIGURES = 20
+"""If more calls of an exchange have drawn, their figures stay with them, or the answer would be on an earlier page."""
 
 _NAMED = 3
 _COPIED = ("from an earlier try", "from the original")
@@ -54,7 +57,28 @@ def arrange(entries: Sequence[Entry], finished_at: int) -> list[PlacedEntry]:
     Args:
         finished_at: the sequence of the record that has ended the latest finished exchange.
     """
-    return list(_Layout(entries, finished_at).placed())
+    ordered = [entry for exchange in _exchanges(entries) for entry in _with_figures_last(exchange, finished_at)]
+    return list(_Layout(ordered, finished_at).placed())
+
+
+def _exchanges(entries: Sequence[Entry]) -> list[list[Entry]]:
+    exchanges: list[list[Entry]] = [[]]
+    for entry in entries:
+        if entry.is_follow_up:
+            exchanges.append([])
+        exchanges[-1].append(entry)
+    return exchanges
+
+
+def _with_figures_last(exchange: list[Entry], finished_at: int) -> list[Entry]:
+    finished = [entry for entry in exchange if entry.seq <= finished_at]
+    drawn = {entry.id: entry for entry in finished if entry.panel and entry.panel.has_figures}
+    if not 0 < len(drawn) <= _MOST_FIGURES:
+        return exchange
+    figures = [replace(entry, id=f"{entry.id}.figures", kind="figures", parent=None) for entry in drawn.values()]
+    rows = [replace(entry, has_figures_below=True) if entry.id in drawn else entry for entry in exchange]
+    end = exchange.index(finished[-1]) + 1
+    return [*rows[:end], *figures, *rows[end:]]
 
 
 class _Layout:
@@ -130,7 +154,7 @@ class _Layout:
             return False
         if entry.declared == "unsafe" or entry.past or entry.remark or entry.origin not in ("ran", *_COPIED):
             return False
-        if entry.panel.call.status != "completed" or entry.panel.has_figures:
+        if entry.panel.call.status != "completed" or (entry.panel.has_figures and not entry.has_figures_below):
             return False
         return self._has_only_routine(entry)
 

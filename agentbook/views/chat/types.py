@@ -13,7 +13,7 @@ from agentbook.views.model_activity import Sourced
 from agentbook.views.state import Phrase
 from agentbook.views.untrusted_text import visible
 
-EntryKind = Literal["person", "agent", "call", "model", "question", "note", "handover", "stretch"]
+EntryKind = Literal["person", "agent", "call", "model", "question", "note", "handover", "stretch", "figures"]
 EntryTone = Literal["ok", "replayed", "again", "compensated", "bad", "quiet", "running"]
 AskKind = Literal[
     "halt", "question", "approval", "budget", "limit", "error", "mismatch", "rerun", "unreadable", "suspended"
@@ -42,7 +42,9 @@ class Entry:
         past: whether the entry belongs to a failed attempt, which the model does not see in later attempts.
         call: a call's name, arguments and result on one line.
         error: a call's error, with the line of user code that raised it.
-        asked: whether an `Ask`, another entry or the card's cell already shows the same text.
+        asked: whether the entry is hidden, because it is settled, or because an `Ask`, another entry or the card's cell
+            shows the same text.
+        has_figures_below: whether the call's figures follow the answer, as an entry of their own.
         fields: the HTML that replaces the `text` of a typed answer, a message with fields, or an approval.
         attachments: the HTML of the other tables and images in a message or an answer.
         remark: a sentence below a call's row, or below a message.
@@ -74,6 +76,7 @@ class Entry:
     call: str | None = None
     error: str | None = None
     asked: bool = False
+    has_figures_below: bool = False
     fields: str | None = None
     attachments: str | None = None
     remark: str | None = None
@@ -86,6 +89,11 @@ class Entry:
     did: str | None = None
     sourced: Sourced | None = None
     panel: Panel | None = field(default=None, compare=False, repr=False)
+
+    @property
+    def is_follow_up(self) -> bool:
+        """True for a message that gets an answer of its own. A steer has a `note` on when it was read."""
+        return self.request is not None and not self.note
 
     @property
     def label(self) -> str:
