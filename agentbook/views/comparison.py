@@ -143,10 +143,8 @@ class SideBySide:
 
     def html(self) -> str:
         """Render a self-contained fragment without scripts. All text from the runs is escaped."""
-        shown = self._answers()
-        if self.why:
-            shown += f'<div class="ab-setup">{with_code(self.why, "`")}</div>'
-        shown += f'<div class="ab-setup"><b>{escape(self._caption())}</b></div>'
+        shown = f'<div class="ab-setup">{with_code(self.why, "`")}</div>' if self.why else ""
+        shown += self._answers() + f'<div class="ab-setup"><b>{escape(self._caption())}</b></div>'
         if self.omitted:
             shown += f'<div class="ab-setup">{escape(self.omitted)}</div>'
         for pair in self.setup:

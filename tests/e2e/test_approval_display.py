@@ -78,11 +78,7 @@ def test_code_is_shown_in_lines_and_one_click_allows_it_for_the_run(open_cells, 
     card.get_by_role("button", name="Allow for the rest of this run").press("Enter")
 
     expect(card).to_contain_text("It is 1790.")
-    expect(card.locator(".ab-question summary:visible")).to_have_text("May python run?")
-    settled = card.locator(".ab-settled:visible")
-    expect(settled).to_contain_text("approved, and allowed for the rest of this run")
-    assert settled.bounding_box()["height"] < 2 * settled.locator("summary").bounding_box()["height"]
+    expect(card.locator(".ab-question")).to_have_count(0)
     shoot(card, "approval-code-answered")
-    settled.locator("summary").click()
-    expect(settled.locator(".ab-code-line:visible")).to_have_count(5)
-    assert page.violations(settled) == []
+    card.get_by_role("tab", name="Timeline").click()
+    expect(card).to_contain_text("approved, and allowed for the rest of this run")

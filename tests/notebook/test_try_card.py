@@ -165,7 +165,7 @@ def test_a_reused_read_is_named_and_offers_update_instead_of_run_it_again(kernel
 
     cell = kernel.execute("%%turn shop --wait\nlamp", cellId="reused")
 
-    assert "1 call was reused, including `search`." in cell.card
+    assert "1 call was reused. Not run again: `search`." in cell.card
     assert frame_of(kernel, cell.chat)["update"]
     assert "again" not in ask(kernel, cell.chat, type="panel", position="1.1")
 

@@ -444,12 +444,12 @@ def _origins(call: Call) -> set[str | None]:
 
 
 def _with_moves(pairs: list[Pair]) -> list[Pair]:
-    """Mark the steps that both runs have at different positions. Concurrent steps are recorded as they finish."""
-    steps = [pair for pair in pairs if pair.label == "step" and not pair.same]
-    left = Counter(pair.left for pair in steps)
-    right = Counter(pair.right for pair in steps)
+    """Mark the calls that both runs have in another order, because they are concurrent or wait for approval."""
+    calls = [pair for pair in pairs if pair.label in ("step", "tool") and not pair.same]
+    left = Counter(pair.left for pair in calls)
+    right = Counter(pair.right for pair in calls)
     moved = {None, *(text for text in left if left[text] == right[text])}
-    moves = {pair: replace(pair, moved=True) for pair in steps if {pair.left, pair.right} <= moved}
+    moves = {pair: replace(pair, moved=True) for pair in calls if {pair.left, pair.right} <= moved}
     return [moves.get(pair, pair) for pair in pairs]
 
 

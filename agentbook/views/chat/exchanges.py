@@ -47,8 +47,8 @@ def _with_title(chat: Chat, message: str) -> Chat:
     """Name a later exchange after its own message."""
     read = (entry.text for entry in chat.rows if entry.request == message)
     queued = (status.text for status in chat.queue if status.id == message)
-    text = next(chain(read, queued), "")
-    if message == OPENING or not text.strip():
+    text = " ".join(next(chain(read, queued), "").split())
+    if not text:
         return chat
     return replace(chat, frame=replace(chat.frame, title=sentence(text, _TITLE)))
 

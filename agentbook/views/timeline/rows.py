@@ -133,7 +133,8 @@ def _label(call: Call) -> str:
         case "input":
             return f"{visible(call.name).replace('_', '-')} {words.brief(first.value)}"
         case "question":
-            return f"question {words.brief(arguments or call.name, _QUOTED)}"
+            settled = words.approval(call) if call.status == "completed" else None  # its call has the arguments
+            return settled or f"question {words.brief(arguments or call.name, _QUOTED)}"
         case "sleep":
             kind = "time limit" if isinstance(first.record, Timer) and first.record.limit else "sleep"
             if not isinstance(arguments, str):

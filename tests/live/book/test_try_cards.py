@@ -16,6 +16,7 @@ from agentbook.book.live.presenters import RunViews
 from agentbook.book.starting import Starter
 from agentbook.durable.calls.rereads import Checked
 from agentbook.durable.runs.snapshots import Why
+from agentbook.views.card import for_execution
 from agentbook.views.chat.display import render_html
 from agentbook.views.chat.exchanges import exchange_of
 from agentbook.views.reads import reads_line
@@ -69,6 +70,21 @@ def test_a_try_says_why_it_ran_and_where_each_reused_call_comes_from(book):
     assert "2.1 (from try 1)" not in compared(second)
     assert "{+the fix+}" in compared(second)
     assert "This is an earlier try. The newest is try 2." in str(card(first))
+
+
+def test_only_the_card_at_which_a_try_starts_says_why_and_later_only_the_comparison(book):
+    follow_up(answered(book, planned_agent("read"), conversation=True), "more")
+    second = answered(book, planned_agent("read", style="Be brief."), conversation=True)
+    follow_up(second, "more")
+
+    opening = card(second, OPENING).frame
+    later = card(second, f"{CELL_REQUEST}more").frame
+    recorded = for_execution(opening, "finished", "9999", tab="chat", checked=Checked(("read",)), last="2000")
+
+    assert "Ran again because the instructions changed." in opening.tries.html
+    assert (later.title, later.tries.html, later.tries.is_start) == ("more", "", False)
+    assert (recorded.reads.text, recorded.tries.html) == ("Checked: `read` returned the same.", "")
+    assert "Try 2 ran because the instructions changed." in compared(second, OPENING)
 
 
 def test_a_try_counts_the_typed_messages_that_it_has_not_repeated(book):
@@ -217,7 +233,7 @@ def test_each_cell_of_a_conversation_gets_the_calls_and_effects_of_its_own_excha
     assert len(card(second).frame.tries.effects) == 2
 
     follow_up(second, "b")
-    assert "changed. 3 calls were reused." in str(card(second, f"{CELL_REQUEST}b"))
+    assert "changed. 3 calls were reused." in str(card(second, OPENING))
     assert "changed. 6 calls were reused." in str(card(second))
     assert "result: sent a" in compared(second, OPENING)
     assert "result: sent b" in compared(second, f"{CELL_REQUEST}b")

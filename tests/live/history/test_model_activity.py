@@ -181,16 +181,43 @@ def test_a_request_says_that_it_will_be_retried_until_its_run_is_cancelled(book,
 
 
 @pytest.mark.parametrize("is_block", [False, True])
-def test_a_failed_request_is_not_red_after_its_retry_has_succeeded(book, provider, is_block):
+def test_a_failed_request_is_only_in_the_timeline_after_its_retry_has_succeeded(book, provider, is_block):
     provider.say(Refusal(429, "slow down", 0.01), Refusal(429, "slow down", 0.01), Answer(TEXT))
     if is_block:
         run = block_of(book, messages, stream=False)
     else:
         run = book.start(own_agent(ProviderModel(ANTHROPIC, retry=RetryPolicy(max_attempts=3, delay=0.01))), "Hi")
         run.wait()
-    assert str(run.chat).count("slow down") == 1
-    assert "(2 times) · retried successfully" in str(run.chat)
+    assert "slow down" not in str(run.chat)
+    assert str(run.timeline).count("failed · ") == 2
     assert "bad" not in tones(run)
+
+
+def own_loop(model):
+    async def loop(message):
+        async with anthropic.AsyncAnthropic() as client:
+            reply = await client.messages.create(model=model, messages=QUESTION, max_tokens=99)
+        return reply.content[0].text
+
+    return agentbook.FunctionAgent(loop, name="analyst")
+
+
+@pytest.mark.parametrize("host", [own_agent, pydantic_agent, own_loop])
+def test_mistyped_model_names_are_only_in_the_timeline_once_they_are_corrected(book, provider, host):
+    for typo in ("claude-sonet", "claude-sonnnet"):
+        provider.say(*[Refusal(404, f"no {typo}")] * 9)
+        run = book.start(host(f"anthropic:{typo}"), "Which month?", cell="ask")
+        with pytest.raises(RunHalted):
+            run.wait()
+    assert ("no claude-sonet" in str(run.chat), "no claude-sonnnet" in str(run.chat)) == (False, True)
+
+    provider.say(Answer(TEXT))
+    run = book.start(host(ANTHROPIC), "Which month?", cell="ask")
+    run.wait()
+
+    assert [entry.kind for entry in run.chat.rows if not entry.asked] == ["person", "model", "agent"]
+    assert "failed · " in str(book.get("ask").timeline)
+    assert "successfully" not in str(run.timeline)
 
 
 @pytest.mark.parametrize("host", [own_agent, pydantic_agent, messages])

@@ -22,6 +22,7 @@ from support.views_stories import (
 
 from agentbook import Image
 from agentbook.base import codec
+from agentbook.durable.journal.approval_requests import FOR_RUN
 from agentbook.durable.journal.records import Answer, ErrorInfo, FailedRequest, Question, StepValue, Wait
 from agentbook.durable.runs.inputs import StoredInput
 from agentbook.durable.runs.snapshots import StepSnapshot
@@ -32,6 +33,7 @@ from agentbook.views.chat.display import Chat
 from agentbook.views.chat.transcript import SIGNS, build, written
 from agentbook.views.chat.types import Ask, InputStatus
 from agentbook.views.run_facts import RunFacts
+from agentbook.views.timeline.run_timeline import build as timeline_of
 from agentbook.views.words import input_status
 
 HOSTILE = "<img src=x onerror=alert(1)></div><script>"
@@ -100,7 +102,9 @@ def test_entries_of_a_failed_attempt_are_marked_as_past() -> None:
     past = {entry.where for entry in chat.entries if entry.past}
     assert past == {"turn 1"}
     assert ("charge", "↺ from the journal") in calls(chat)
-    assert "failed: TimeoutError: too slow · may be retried" in [entry.text for entry in chat.entries]
+    assert "too slow" not in str(chat)
+    failed = next(at for at, record in enumerate(two_attempts().records) if getattr(record, "action", "") == "fail")
+    assert "failed: TimeoutError: too slow · may be retried" in str(build(two_attempts().records[: failed + 1], FACTS))
     ended = build(two_attempts().records, replace(FACTS, status="failed"))
     assert "failed: TimeoutError: too slow" in [entry.text for entry in ended.entries]
 
@@ -133,6 +137,21 @@ def test_a_question_and_its_answer_and_an_approval() -> None:
     ]
 
 
+@pytest.mark.parametrize("value", [True, FOR_RUN])
+def test_an_approval_that_was_granted_unchanged_is_only_in_the_timeline(value) -> None:
+    story = Story()
+    story.claim("kernel 1", "aaaa")
+    id_ = "approve:order-42.agent.0.1"
+    story.add(Question.model_validate({"id": id_, "prompt": "May pay(cents=1) run?", "schema": {}}))
+    assert "May pay" in str(build(story.records, FACTS))
+
+    story.add(Answer(id=id_, value=value, by="ann"))
+
+    chat = build(story.records, FACTS)
+    assert not re.search("May pay|approved", str(chat) + chat_display.render_html(chat))
+    assert re.search(r"(?s)approval of pay.*approved.* by ann", str(timeline_of(story.records, FACTS)))
+
+
 def test_each_approval_shares_a_row_with_its_own_answer() -> None:
     story = Story()
     story.claim("kernel 1", "aaaa")
@@ -140,10 +159,10 @@ def test_each_approval_shares_a_row_with_its_own_answer() -> None:
     for cents, id_ in enumerate(ids):
         story.add(Question.model_validate({"id": id_, "prompt": f"May pay(cents={cents}) run?", "schema": {}}))
     story.add(Answer(id=ids[1], value=False, by="ann", reason="<b>no"))
-    story.add(Answer(id=ids[0], value=True))
+    story.add(Answer(id=ids[0], value={"arguments": {"cents": 5}}))
     rows = chat_display.render_html(build(story.records, FACTS)).split('class="ab-entry')[2:]
     assert [re.findall(">([^<:][^<]*)<", row) for row in rows] == [
-        ["billing", "May pay(cents=0) run?", "you", "approved"],
+        ["billing", "May pay(cents=0) run?", "you", "approved with cents=5"],
         ["billing", "May pay(cents=1) run?", "ann", "denied: &lt;b&gt;no"],
     ]
 

@@ -85,10 +85,9 @@ def crashed(story):
     [
         (lambda story: story.tool(1, "pay", "unsafe"), '5.1 pay() → "ok" unsafe'),
         (lambda story: story.error(story.intent(1, "query"), "Boom", "no"), "5.1 query() ✗ failed Boom: no"),
-        (lambda story: story.result(story.intent(1, "plot"), PICTURE), "(figure)"),
         (crashed, '5.1 query() → "ok" ↺ from the journal'),
     ],
-    ids=["unsafe", "failed", "figure", "replayed"],
+    ids=["unsafe", "failed", "replayed"],
 )
 def test_a_notable_call_stays_in_sight_between_counted_lines(odd, line):
     lines = in_sight(build(answered(worked(10, odd)).records, FACTS))
@@ -96,6 +95,35 @@ def test_a_notable_call_stays_in_sight_between_counted_lines(odd, line):
     assert any(shown.endswith(line) for shown in lines[2:-2]), lines
     assert " calls 1.0 to " in lines[1]
     assert " to 11.0 " in lines[-2]
+
+
+def plot(story):
+    story.result(story.intent(1, "plot"), PICTURE)
+
+
+def test_the_figures_of_a_finished_exchange_follow_its_answer_and_name_their_call():
+    story = worked(6, plot)
+    assert next(line for line in in_sight(build(story.records, FACTS)) if "(figure)" in line).startswith("5.1 plot")
+
+    answered(story)
+    story.turn(7).claim("kernel 1", "cafe")
+    story.placed(0, "follow_up", "And the driest?")
+    chat = build(story.records, FACTS)
+
+    assert in_sight(chat)[2:] == ["November.", "(figure) 5.1 plot", "And the driest?"]
+    assert len(page_of(chat).select("img")) == 1
+
+
+def test_a_great_many_figures_do_not_push_the_answer_to_an_earlier_page():
+    story = Story()
+    for iteration in range(display.SHOWN):
+        turn(story, iteration)
+        plot(story)
+        story.commit()
+
+    *_, last = display.snapshot(build(answered(story).records, FACTS), ())["chat"]["entries"]
+
+    assert "November." in last["html"]
 
 
 @pytest.mark.parametrize(("remark", "answer"), [("A finding. " * 40, "Saved."), ("It is November.", None)])
@@ -124,8 +152,8 @@ def test_code_and_tables_fold_when_their_exchange_has_finished_and_figures_stay(
     analyze(story)
     chat = build(story.records, FACTS)
 
-    finished, in_progress = (line for line in in_sight(chat) if "python" in line)
-    assert ("160.6" in finished, "print" in finished, "(figure)" in finished) == (False, False, True)
+    finished, figure, in_progress = (line for line in in_sight(chat) if "python" in line)
+    assert ("160.6" in finished, figure) == (False, "(figure) 1.1 python")
     assert finished.startswith("1.1 python(monthly = rain.mean() …)")
     assert "160.6" in in_progress
     assert re.search(r"(?s)print\(monthly\).*160\.6", page_of(chat).select_one(".ab-call > details").get_text())
@@ -154,6 +182,10 @@ def test_a_card_repeats_neither_the_message_of_its_cell_nor_its_own_first_messag
 
     assert shown(f"{QUESTION}\n") == ("analyst", False)
     assert shown("Which month is the {extreme}?") == ("analyst", True)
+    story = answered(worked(1))
+    story.turn(2).claim("kernel 1", "cafe")
+    message = story.placed(0, "follow_up", "And the\ndriest?")
+    assert exchange_of(build(story.records, FACTS), message.request_id).chat.frame.title == "And the driest?"
     titled = replace(chat, frame=replace(chat.frame, title="Rain study"))
     assert frame_below_cell(titled, QUESTION).title == "Rain study"
     named = replace(chat, frame=replace(chat.frame, title="order-42"))

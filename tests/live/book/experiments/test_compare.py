@@ -104,6 +104,16 @@ def test_concurrent_steps_that_finish_in_another_order_do_not_diverge(book):
     assert "different order" in comparison.summary
 
 
+def test_a_tool_call_that_has_only_started_at_another_moment_is_not_marked_as_changed(book):
+    calls = [ToolCall("look", {"order": order}) for order in (1, 2)]
+
+    comparison = agentbook.compare(ended(book, clerk(calls, "Found.")), ended(book, clerk(calls[::-1], "Found.")))
+
+    moved = [line for line in str(comparison).splitlines() if line.startswith(("+ tool", "- tool"))]
+    assert len(moved) == 2
+    assert not re.search(r"\[-|\{\+", "".join(moved))
+
+
 def test_the_result_of_a_conversation_is_its_latest_answer(book):
     runs = [book.start(clerk(answer), "hi", conversation=True) for answer in ("Yes.", "No.")]
     assert [run.wait() for run in runs] == ["Yes.", "No."]
