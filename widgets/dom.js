@@ -35,6 +35,7 @@ const INERT_ATTRIBUTES = new Map([
   ["tabindex", /^(0|-1)$/],
   ["type", /^button$/],
   ["role", /^heading$/],
+  ["value", /^\d+$/],
   ["aria-level", /^[1-6]$/],
   ...allowing("aria-current aria-hidden aria-label data-column data-position scope", /^/),
   ...allowing("height rx width x", /^[\d.]+%?$/),

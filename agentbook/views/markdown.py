@@ -17,6 +17,7 @@ from markdown_it import MarkdownIt
 from markdown_it.rules_block import StateBlock
 from markdown_it.rules_inline import StateInline
 from markdown_it.token import Token
+from pydantic import JsonValue
 
 from agentbook.views import values
 from agentbook.views.highlighting import highlighted
@@ -35,13 +36,20 @@ _COMMENT = re.compile(r"(?<!\\)(\\\\)*%")  # it would hide the rest of its line
 _MATH_TAGS = re.compile("m(frac|i|n|o|over|root|sqrt|sub|subsup|sup|table|td|text|tr|under|underover)")
 _MATH_ATTRIBUTES = ("accent", "linethickness", "stretchy")
 
+_LITERAL = re.compile(r"_+|(?<=[\w)/])\*+(?=[\w(/])", re.ASCII)  # as in __init__.py, a*b*c and src/**/a
+_CLEAR_MARKS = ("**", "`", "```", "##", "###")
+_CLEAR_TYPES = ("link_open", "table_open")
+_INDENTED = re.compile(r"\n(  |\t)")
+
 
 def _inline_formula(state: StateInline, silent: bool) -> bool:
     found = _DISPLAYED.match(state.src, state.pos, state.posMax) or _INLINE.match(state.src, state.pos, state.posMax)
     if found is None:
         return False
     if not silent:
-        state.push("html_inline", "", 0).content = _formula(found[1] or found[2], "inline")
+        token = state.push("html_inline", "", 0)
+        token.content = _formula(found[1] or found[2], "inline")
+        token.meta["source"] = found[0]
     state.pos = found.end()
     return True
 
@@ -55,7 +63,9 @@ def _block_formula(state: StateBlock, line: int, end: int, silent: bool) -> bool
         return False
     if not silent:
         tex = state.getLines(line, last + 1, state.blkIndent, keepLastLF=False).strip()[2:-2]
-        state.push("html_block", "", 0).content = f"{_WIDE}{_formula(tex, 'block')}</div>"
+        token = state.push("html_block", "", 0)
+        token.content = f"{_WIDE}{_formula(tex, 'block')}</div>"
+        token.meta["source"] = found[0]
         state.line = last + 1
     return True
 
@@ -86,16 +96,34 @@ def _mathml(element: Element) -> str:
     return f"<{tag}{attributes}>{content}</{tag}>"
 
 
+def _literal_marks(state: StateInline, silent: bool) -> bool:
+    found = _LITERAL.match(state.src, state.pos, state.posMax)
+    if found is None:
+        return False
+    if not silent:
+        state.pending += found[0]
+    state.pos = found.end()
+    return True
+
+
 class _Parser(MarkdownIt):
     def validateLink(self, url: str) -> bool:  # noqa: N802 - the library's name
         return _ADDRESS.match(url) is not None
 
 
-# Images are disabled, because an image URL could exfiltrate what the model has read. Nesting is limited as in
-# CommonMark mode, because each level costs another pass over a string of brackets.
-_parser = _Parser("js-default", {"html": False, "breaks": True, "maxNesting": 20}).disable("image")
-_parser.inline.ruler.before("escape", "formula", _inline_formula)
-_parser.block.ruler.before("fence", "formula", _block_formula, {"alt": ["paragraph"]})
+def _new_parser() -> MarkdownIt:
+    # Images are disabled, because an image URL could exfiltrate what the model has read. Nesting is limited as in
+    # CommonMark mode, because each level costs another pass over a string of brackets.
+    parser = _Parser("js-default", {"html": False, "breaks": True, "maxNesting": 20}).disable("image")
+    parser.inline.ruler.before("escape", "formula", _inline_formula)
+    parser.block.ruler.before("fence", "formula", _block_formula, {"alt": ["paragraph"]})
+    return parser
+
+
+_parser = _new_parser()
+# A field may hold data, from which these rules would drop characters, as from C:\.cache, &lt; and "> 5 mm".
+_field_parser = _new_parser().disable(["escape", "entity", "blockquote", "code", "lheading", "reference"])
+_field_parser.inline.ruler.before("emphasis", "literal", _literal_marks)
 _excerpt_parser = _Parser("js-default", {"maxNesting": 20})  # it leaves formulas as they are written
 
 
@@ -104,9 +132,41 @@ def render(text: str) -> str:
     """Render Markdown, which may be incomplete, as HTML. A JSON object or array is shown as fields."""
     structure = values.structure_in(text)
     if structure is not None:
-        return values.fields(structure, values.LIVE)
+        return render_typed(structure, values.LIVE)
     # Small models open a code block before a tool call, which leaves the block empty.
-    tokens = [token for token in _parser.parse(text) if token.type != "fence" or token.content.strip()]
+    return _html([token for token in _parser.parse(text) if token.type != "fence" or token.content.strip()])
+
+
+def render_typed(answer: JsonValue, limits: values.DisplayLimits) -> str:
+    """Render a serialized answer that has fields or items. Only its strings that are clearly Markdown are formatted."""
+    return values.answer(answer, limits, _render_field)
+
+
+def _render_field(text: str) -> str | None:
+    tokens = _parse_field(text)
+    for token in tokens:
+        if token.type == "list_item_open" and token.info:
+            token.attrs["value"] = token.info  # a browser would number the items itself
+    return _html(tokens) if tokens else None
+
+
+def _parse_field(text: str) -> list[Token]:
+    """Parse a string of a typed answer. Return no tokens unless it has a mark that data seldom has.
+
+    A single line has no blocks, so that "# of days" is no heading.
+    """
+    tokens = _field_parser.parse(text) if "\n" in text.strip() else _field_parser.parseInline(text)
+    bullets = [token.markup for token in tokens if token.type == "list_item_open"]
+    is_diff = "+" in bullets
+    is_code = any(_INDENTED.search(token.content) for token in tokens if token.type == "inline")
+    if is_diff or is_code:
+        return []
+    nested = [child for token in tokens for child in token.children or ()]
+    has_mark = any(token.markup in _CLEAR_MARKS or token.type in _CLEAR_TYPES for token in tokens + nested)
+    return tokens if has_mark or len(bullets) > 1 else []
+
+
+def _html(tokens: list[Token]) -> str:
     for token in tokens:
         _fit(token)
     _keep_dates_whole(tokens)
@@ -120,12 +180,22 @@ def excerpt(text: str) -> str:
     """Return the beginning of a Markdown text without its marks. The result is not escaped."""
     if values.structure_in(text) is not None:
         return text
+    return _words(_excerpt_parser.parse(text[:_EXCERPT])) or text
+
+
+@lru_cache(maxsize=20_000)  # the filter of a batch reads every cell
+def field_excerpt(text: str) -> str:
+    """Return a short string of a typed answer without the marks that `render_typed` would format."""
+    return _words(_parse_field(text)) or text
+
+
+def _words(tokens: list[Token]) -> str:
     blocks: list[str] = []
-    for token in _excerpt_parser.parse(text[:_EXCERPT]):
+    for token in tokens:
         if token.type == "list_item_open" and token.info:  # the number may be the answer
             blocks.append(token.info + token.markup)
-        blocks.append("".join(_unmarked(token.children)) if token.children else token.content)
-    return " ".join(" ".join(blocks).split()) or text
+        blocks.append("".join(_unmarked(token.children)) if token.children else token.meta.get("source", token.content))
+    return " ".join(" ".join(blocks).split())
 
 
 def _unmarked(tokens: list[Token]) -> Iterator[str]:
@@ -139,7 +209,7 @@ def _unmarked(tokens: list[Token]) -> Iterator[str]:
         elif token.type in ("em_close", "strong_close"):
             text = closing.pop()
         else:
-            text = " " if token.tag == "br" else token.content
+            text = " " if token.tag == "br" else token.meta.get("source", token.content)
         yield text
 
 

@@ -4,13 +4,14 @@ Values are untrusted. All markup is written here and all text is escaped: an obj
 image is shown only if its bytes are in the journal and in a raster format, so nothing is fetched.
 
 `render` is for reading, and `exact` for deciding: it reveals every character. `written` is the form for a terminal.
+`answer` and `written_answer` show what an agent has answered, without the punctuation of JSON.
 """
 
 from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from html import escape
 from itertools import groupby
@@ -23,10 +24,20 @@ from agentbook.base import codec
 from agentbook.base.codec.arrow_and_images import RichPart, StoredFile, StoredTable, outline, placeholder_of
 from agentbook.base.errors import JournalError, ValueNotJournalable
 from agentbook.base.mixed_scripts import mixed_words
-from agentbook.base.value_lines import as_json, escape_invisible, has_rows, is_visible, lines_of, needs_quotes, rows_of
+from agentbook.base.value_lines import (
+    as_json,
+    escape_invisible,
+    has_lines,
+    has_rows,
+    is_visible,
+    lines_of,
+    needs_quotes,
+    rows_of,
+)
 from agentbook.durable.journal.payloads import is_blob
 from agentbook.models.messages import Image, with_detected_type
 from agentbook.models.plain_values import as_text, readable
+from agentbook.views import tables as text_tables
 from agentbook.views.highlighting import colored, highlighted, language_of, listing, tokens
 from agentbook.views.untrusted_text import PROSE, prose, sentence, visible
 
@@ -67,7 +78,10 @@ WHOLE = DisplayLimits(rows=sys.maxsize, text=sys.maxsize, image=0)
 
 def written(value: JsonValue, limit: int = PROSE) -> str:
     """Format a serialized value as text: a string as it is, and anything else with a line for each field."""
-    plain = simple(value)
+    return _written(simple(value), limit)
+
+
+def _written(plain: JsonValue, limit: int) -> str:
     if isinstance(plain, str):
         return prose(plain, limit)
     lines: list[str] = []
@@ -78,6 +92,32 @@ def written(value: JsonValue, limit: int = PROSE) -> str:
         lines.append(prose(line, limit))
         limit -= len(line) + 1
     return "\n".join(lines)
+
+
+def written_answer(value: JsonValue) -> str:
+    """Format a serialized answer as `written` does, but with a table for records and a word for an empty value."""
+    return _written(_tabulated(simple(value)), PROSE)
+
+
+def _tabulated(value: JsonValue) -> JsonValue:
+    if word_for_empty(value):
+        return f"({word_for_empty(value)})"
+    if isinstance(value, dict):
+        return {name: _tabulated(item) for name, item in value.items()}
+    if isinstance(value, list) and _are_records(value):
+        records = cast("list[dict[str, JsonValue]]", value)
+        rows = [[as_text(_tabulated(record[name])) for name in records[0]] for record in records]
+        return text_tables.text([visible(name) for name in records[0]], rows)
+    if isinstance(value, list):
+        return [_tabulated(item) if isinstance(item, dict) else item for item in value]
+    return value
+
+
+def word_for_empty(value: object) -> str:
+    """Return the word that stands for None or for an empty value in an answer. Any other value has no word."""
+    if value is None:
+        return "none"
+    return "empty" if isinstance(value, str | list | tuple | set | dict) and not value else ""
 
 
 def render(value: JsonValue, limits: DisplayLimits) -> str:
@@ -100,6 +140,19 @@ def fields(value: JsonValue, limits: DisplayLimits, *, name: str = "", runs_code
 def exact(arguments: JsonValue, limits: DisplayLimits = WHOLE, *, runs_code: bool = False) -> str:
     """Render plain JSON so that two different values never look the same."""
     return _ExactRows(limits, runs_code=runs_code).render(arguments, "")
+
+
+def answer(value: JsonValue, limits: DisplayLimits, formatted: Callable[[str], str | None]) -> str:
+    """Render a serialized answer without its pictures. If a string was formatted, the literal fields follow, folded.
+
+    Args:
+        formatted: returns the HTML of a string, or None if the string is to be shown as it is.
+    """
+    rows = _AnswerRows(limits, formatted)
+    shown = rows.render(simple(value), "")
+    if rows.has_formatted:
+        shown += f'<details class="ab-as-written"><summary>As written</summary>{fields(value, limits)}</details>'
+    return shown
 
 
 def structure_in(answer: str) -> JsonValue:
@@ -193,17 +246,19 @@ class _Rows:
 
     def _listed(self, value: list[JsonValue] | dict[str, JsonValue], name: str, depth: int, *, exact: bool) -> str:
         is_list = isinstance(value, list)
-        # The outer rows are counted first, so that a large field does not hide those after it.
-        count = min(len(value), max(self._fields, 0), self._limits.rows if is_list else len(value))
-        self._fields -= count
+        count = self._reserve_rows(value)
         rows = ""
         for _, (label, item) in zip(range(count), rows_of(value, exact=exact), strict=False):
             shown = self._value(item, name if is_list else label, depth + 1)
             rows += f"<dt>{self._label(label)}</dt><dd>{shown}</dd>"
         listed = f'<dl class="ab-fields">{rows}</dl>' if rows else ""
-        if count < len(value):
-            listed += note(f"… {len(value) - count:,} of {len(value):,} are not shown.")
-        return listed
+        return listed + _omitted(count, len(value))
+
+    def _reserve_rows(self, value: list[JsonValue] | dict[str, JsonValue]) -> int:
+        """Return how many rows to show. Outer rows are counted first, so that a large field hides none after it."""
+        count = min(len(value), max(self._fields, 0), self._limits.rows if isinstance(value, list) else len(value))
+        self._fields -= count
+        return count
 
     def _label(self, label: str) -> str:
         return escape(visible(label))
@@ -231,6 +286,62 @@ class _Rows:
     def _counted(self, html: str) -> str:
         self._characters -= len(html) // 10  # most of a table is markup
         return html
+
+
+def _omitted(shown: int, total: int) -> str:
+    return note(f"… {total - shown:,} of {total:,} are not shown.") if shown < total else ""
+
+
+class _AnswerRows(_Rows):
+    """Renders a value that is read as an answer."""
+
+    def __init__(self, limits: DisplayLimits, formatted: Callable[[str], str | None]) -> None:
+        super().__init__(limits, runs_code=False)
+        self._formatted = formatted
+        self.has_formatted = False
+
+    def render(self, value: JsonValue, name: str) -> str:
+        return f'<div class="ab-data ab-typed">{self._value(value, name, 0)}</div>'
+
+    def _value(self, value: JsonValue, name: str, depth: int) -> str:
+        if word_for_empty(value):
+            return f'<span class="ab-dim">{word_for_empty(value)}</span>'
+        if isinstance(value, str) or depth > _DEPTH:
+            return super()._value(value, name, depth)
+        if isinstance(value, dict):
+            return self._listed(value, name, depth, exact=False)
+        items: list[JsonValue] = value if isinstance(value, list) else [value]
+        if all(isinstance(item, int | float) for item in items):
+            return super()._string(", ".join(map(as_json, items)), None)
+        if _are_records(items, _fits_answer_cell):
+            return self._records(items)
+        if all(isinstance(item, dict) for item in items):
+            return self._listed(items, name, depth, exact=False)
+        count = self._reserve_rows(items)
+        bullets = "".join(f"<li>{self._value(item, name, depth + 1)}</li>" for item in items[:count])
+        return f'<ul class="ab-items">{bullets}</ul>{_omitted(count, len(items))}'
+
+    def _records(self, records: list[JsonValue]) -> str:
+        if self._characters <= 0 or self._fields <= 0:
+            return _omitted(0, len(records))
+        count = self._reserve_rows(records)
+        return _table(records[:count], len(records), lambda cell: self._value(cell, "", _DEPTH - 1))
+
+    def _string(self, value: str, language: str | None) -> str:
+        is_prose = not language and not isinstance(value, _Placeholder)
+        fits = len(value) <= self._characters
+        html = self._formatted(prose(value.replace("\r\n", "\n"), len(value))) if is_prose and fits else None
+        if html is None:
+            return super()._string(value, language)
+        self._characters -= len(value)
+        self.has_formatted = True
+        return f'<div class="ab-md">{html}</div>'
+
+
+def _fits_answer_cell(cell: JsonValue) -> bool:
+    """Return whether a value is a line of text, a number, or a list of these. The cells of an answer wrap."""
+    items = cell if isinstance(cell, list) else [cell]
+    return not has_lines(cell) and not any(isinstance(item, dict | list | _Placeholder) for item in items)
 
 
 class _ExactRows(_Rows):
@@ -354,18 +465,16 @@ def render_parts(
     return shown
 
 
-def _are_records(rows: list[Any]) -> bool:
+def _fits_cell(cell: JsonValue) -> bool:
+    is_long = isinstance(cell, str) and (len(cell) > _CELL or "\n" in cell)
+    return not is_long and not isinstance(cell, dict | list | _Placeholder)
+
+
+def _are_records(rows: list[Any], fits: Callable[[JsonValue], bool] = _fits_cell) -> bool:
     """Return whether a list holds several objects with the same keys, whose values fit in the cells of a table."""
     if len(rows) < 2 or not all(isinstance(row, dict) for row in rows) or not rows[0]:
         return False
-    for row in rows:
-        if row.keys() != rows[0].keys():
-            return False
-        for cell in row.values():
-            is_long = isinstance(cell, str) and (len(cell) > _CELL or "\n" in cell)
-            if is_long or isinstance(cell, dict | list | _Placeholder):
-                return False
-    return True
+    return all(row.keys() == rows[0].keys() and all(map(fits, row.values())) for row in rows)
 
 
 def _parts(parts: Sequence[RichPart], limits: DisplayLimits) -> Iterator[str]:
@@ -410,19 +519,20 @@ def _stored_table(table: StoredTable, limits: DisplayLimits) -> str:
     return _table([row for row in rows if isinstance(row, dict)], table.rows)
 
 
-def _table(rows: Any, total: int) -> str:
+def _table(rows: Any, total: int, render_cell: Callable[[Any], str] | None = None) -> str:
     if not rows:
         return note("The table is empty.")
     names = list(rows[0])[:_COLUMNS]
     numeric = [all(isinstance(row.get(name), int | float | None) for row in rows) for name in names]
     kinds = [' class="ab-number"' if is_number else "" for is_number in numeric]
 
-    def line(tag: str, cells: Sequence[object]) -> str:
-        shown = (f"<{tag}{kind}>{_cell(cell)}</{tag}>" for kind, cell in zip(kinds, cells, strict=True))
+    def line(tag: str, cells: Sequence[str]) -> str:
+        shown = (f"<{tag}{kind}>{cell}</{tag}>" for kind, cell in zip(kinds, cells, strict=True))
         return f"<tr>{''.join(shown)}</tr>"
 
-    head = line("th", [name or "(unnamed)" for name in names])
-    body = "".join(line("td", [row.get(name) for name in names]) for row in rows)
+    head = line("th", [_cell(name or "(unnamed)") for name in names])
+    render_cell = render_cell or _cell
+    body = "".join(line("td", [render_cell(row.get(name)) for name in names]) for row in rows)
     sizes = ((len(rows), total, "rows"), (len(names), len(rows[0]), "columns"))
     cut = " and ".join(f"{shown:,} of {whole:,} {what}" for shown, whole, what in sizes if shown < whole)
     table = f'<div class="ab-frame" tabindex="0"><table><thead>{head}</thead><tbody>{body}</tbody></table></div>'

@@ -10,7 +10,7 @@ from pydantic import JsonValue
 from agentbook.base import codec
 from agentbook.base.codec.arrow_and_images import RichPart, StoredFile, outline
 from agentbook.durable.journal.payloads import is_blob
-from agentbook.views import values
+from agentbook.views import markdown, values
 from agentbook.views.chat.types import Entry
 from agentbook.views.untrusted_text import prose
 
@@ -30,11 +30,15 @@ def _captioned(value: JsonValue) -> str:
 
 def with_value(entry: Entry, value: JsonValue) -> Entry:
     """Add the fields, tables and pictures of a message or an answer."""
-    if _captioned(value) or not values.is_structure(value):
+    is_typed_answer = entry.kind == "agent" and isinstance(values.simple(value), list | dict)
+    if _captioned(value) or not (is_typed_answer or values.is_structure(value)):
         attachments = values.render_parts(value, values.SAVED, files=False) or None
         return replace(entry, fields=_with_chips(entry.text, value), attachments=attachments)
     pictures = values.render_parts(value, values.SAVED, tables=False)
-    return replace(entry, fields=values.fields(value, values.MESSAGE), attachments=pictures or None)
+    entry = replace(entry, attachments=pictures or None)
+    if is_typed_answer:
+        return replace(entry, text=values.written_answer(value), fields=markdown.render_typed(value, values.MESSAGE))
+    return replace(entry, fields=values.fields(value, values.MESSAGE))
 
 
 def _with_chips(text: str, value: JsonValue) -> str | None:
@@ -69,12 +73,20 @@ def are_same(said: JsonValue, answer: JsonValue) -> bool:
 
 
 def was_parsed_from(reply: JsonValue, answer: JsonValue) -> bool:
-    """Return whether a reply is the JSON of a typed answer. Validation may have added defaults and converted values."""
-    if isinstance(reply, str):
-        reply = typed(reply.strip().removeprefix("```").removeprefix("json").removesuffix("```"))
+    """Return whether a reply is one field of a typed answer, or its JSON.
+
+    Validation may have added defaults and converted values.
+    """
     parsed = codec.plain(answer)
+    if isinstance(reply, str):
+        if isinstance(parsed, dict) and any(text in parsed.values() for text in (reply, reply.strip())):
+            return True
+        reply = typed(reply.strip().removeprefix("```").removeprefix("json").removesuffix("```"))
     if isinstance(reply, dict) and isinstance(parsed, dict):
         return bool(reply) and reply.keys() <= parsed.keys()
     if isinstance(reply, dict) and len(reply) == 1:  # the schema of a list or a number is wrapped in an object
         (reply,) = reply.values()
+    if isinstance(reply, list) and isinstance(parsed, list) and len(reply) == len(parsed):
+        pairs = zip(reply, parsed, strict=True)
+        return all(are_same(item, result) or was_parsed_from(item, result) for item, result in pairs)
     return not isinstance(reply, str) and are_same(reply, answer)

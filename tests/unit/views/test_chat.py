@@ -71,6 +71,25 @@ def test_transcript_has_the_prompt_the_calls_and_the_answer() -> None:
     assert [entry.where for entry in chat.entries] == ["", "turn 1", "turn 1", "turn 2"]
 
 
+@pytest.mark.parametrize(
+    ("reply", "output", "shown"),
+    [
+        ("It rains.", {"text": "It rains.", "mm": 3}, ["text: It rains.\nmm: 3"]),
+        ('[{"mm": 3}]', [{"mm": 3, "note": None}], ["1.\n  mm: 3\n  note: (none)"]),
+        ("It rains.", {"mm": 3}, ["It rains.", "mm: 3"]),
+        ("It rains.", [], ["It rains.", "(empty)"]),
+    ],
+)
+def test_a_reply_is_left_out_only_if_the_typed_answer_repeats_it(reply: str, output, shown: list[str]) -> None:
+    story = Story()
+    story.claim("kernel 1", "aaaa")
+    spoken(story, 0, reply)
+    story.commit("complete", output=output)
+    said = [entry for entry in build(story.records, FACTS).entries if entry.kind == "agent"]
+    assert [entry.text for entry in said] == shown
+    assert "ab-typed" in said[-1].fields
+
+
 def rows(chat: Chat) -> list[str]:
     return [f"{row.position} {row.note}" if row.panel else row.text for row in chat.rows if row.kind != "agent"][1:]
 

@@ -55,6 +55,61 @@ def test_an_argument_cannot_hide_a_field_by_posing_as_a_table():
     assert "eve" in texts(forged, "dd:not(details dd)")
 
 
+def answer(value):
+    return markdown.render_typed(encode(value), values.MESSAGE)
+
+
+def test_a_typed_answer_has_markdown_lists_and_tables_and_keeps_its_literal_fields():
+    months = [{"month": "**November**", "mm": 160.6}, {"month": "July", "mm": None}]
+    value = {"why": "It is **wet**.", "caveats": ["a", "b"], "sources": [], "months": months, "years": [2012, 2013]}
+    html = answer(value)
+
+    assert texts(html, ".ab-typed strong") == ["wet", "November"]
+    assert texts(html, ".ab-typed li") == ["a", "b"]
+    assert texts(html, ".ab-typed td") == ["November", "160.6", "July", "none"]
+    assert texts(html, ".ab-typed dd > span") == ["empty", "2012, 2013"]
+    assert texts(html, "details dd")[:3] == ["It is **wet**.", '["a", "b"]', "[]"]
+    assert "<strong>" not in values.render(value, values.SAVED) + values.exact(value)
+    assert "sources: (empty)\nmonths:\n  │ month         mm\n" in values.written_answer(value)
+
+
+DATA = ["__init__.py", "a*b*c", "x**2 + y**2", "src/**/a/**/b", "#123", "# of days", "1. FC Köln", "> 5"]
+DATA += ["$5 to $10", "<b>&lt;", r"C:\_a\.cache"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *DATA,
+        "SELECT * FROM `t`",
+        "1 Main St\nSeattle",
+        "# add\nif a:\n    b = `c`",
+        "- old\n- older\n+ new",
+        "# a\nx = 1\n---",
+    ],
+)
+def test_data_in_a_typed_answer_is_not_markdown(text):
+    assert texts(answer({"field": text}), "dd") == [text]
+
+
+@pytest.mark.parametrize("text", DATA)
+def test_data_beside_markdown_keeps_its_characters(text):
+    assert texts(answer([f"{text} is **it**"]), ".ab-md") == [f"{text} is it"]
+
+
+def test_a_list_in_a_field_keeps_its_numbers():
+    assert answer({"clubs": "1. FC Köln\n1. FC Nürnberg"}).count('<li value="1">') == 2
+
+
+def test_a_huge_typed_answer_is_bounded_and_says_what_it_omits():
+    deep = [["**x**" * 500] * 60] * 60
+    html = answer({"rows": [{"n": n} for n in range(900)], "deep": [[[[deep]]]] * 9, "texts": deep, "last": "seen"})
+
+    assert len(html) < 150_000
+    assert {"The first 50 of 900 rows.", "… 10 of 60 are not shown."} <= set(texts(html, ".ab-typed .ab-label"))
+    assert texts(html, ".ab-typed dd")[-1] == "seen"
+
+
 def test_markdown_has_headings_by_level_and_highlighted_code():
     html = markdown.render("## Rain\n```sql\nSELECT 1\n```")
 
