@@ -13,22 +13,23 @@ import reprlib
 import sys
 import time
 from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from datetime import date
 from decimal import Decimal
 from enum import Enum
 from html import escape
 from itertools import starmap
-from typing import Literal, NamedTuple, get_args
+from typing import Literal, NamedTuple, cast, get_args
 
 from agentbook.base.notices import redacted
 from agentbook.book.batches.answer_columns import WHOLE, AnswerColumns, Fields, Path, columns_for, flattened
 from agentbook.book.batches.batch import BatchRow, Results, Score
-from agentbook.views import tables, words
+from agentbook.views import markdown, tables, words
 from agentbook.views.comparison import in_html, in_text, word_diff
 from agentbook.views.html import breakable, figure
 from agentbook.views.tries import because, hint
 from agentbook.views.untrusted_text import clipped, gist, sentence, visible
+from agentbook.views.values import word_for_empty
 from agentbook.views.widget_sources import module
 from agentbook.views.words import joined, plural
 
@@ -39,6 +40,7 @@ _LONGEST_REASON = 400
 _COMPARED = 2_000  # characters of two outputs that are searched for their difference
 _CONTEXT = 30
 _MOST_PIECES = 13
+_MOST_ITEMS = _LONGEST // 2  # so many items, with their separators, overfill a cell
 _OWN_COLUMNS = ("case", "input", "output", "expected", "score", "status", "tools")
 
 _brief = reprlib.Repr()
@@ -448,10 +450,7 @@ class BatchCard:
         is_current = row.number == self._batch.number
         before = row.before if is_current else None
         replaced = before if row.has_other_result else None
-        if layout.answer.paths:
-            cells = _field_cells(row, replaced, layout.answer)
-        else:
-            cells = [_compared(row.output, replaced.output) if replaced else _Cell(_text(row.output))]
+        cells = _field_cells(row, replaced, layout.answer) if layout.answer.paths else [_output_cell(row, replaced)]
         remark = _remark(row, replaced, cells)
         earlier = row.other_scores if before else {}
         described = [score for score in row.scores if score.value is not True]
@@ -466,7 +465,7 @@ class BatchCard:
         if layout.answer.paths:
             notes.insert(0, remark)  # it is about no single field
         else:
-            cells[0] = cells[0]._replace(note=remark)
+            cells[0] = cells[0]._replace(note=joined(cells[0].note, remark))
         if layout.has_expected:
             cells.append(_expected(row))
         cells.append(_Cell(f"{verdict.sign} {word}", verdict.tone, joined(*notes)))
@@ -511,6 +510,39 @@ def _compared(value: object, earlier: object) -> _Cell:
     return _Cell(_text(value)) if old == new else _Cell(new, was=old)
 
 
+def _output_cell(row: BatchRow, replaced: BatchRow | None) -> _Cell:
+    """Return the cell of an answer without columns. Next to a value that differs from it, an answer is literal."""
+    cell = _compared(row.output, replaced.output) if replaced else _Cell(_text(row.output))
+    is_compared = cell.was is not None or row.expected is not None
+    return cell if is_compared or row.output is None else _answer_cell(row.output)
+
+
+def _answer_cell(value: object) -> _Cell:
+    """Return the cell of a value that is only read. A list that does not fit says how long it is."""
+    if word_for_empty(value):
+        return _Cell(word_for_empty(value), "quiet")
+    line = _readable(value)
+    is_cut_list = isinstance(value, list | tuple) and len(line) > _LONGEST
+    return _Cell(_text(line), note=plural(len(cast("Sequence[object]", value)), "item") if is_cut_list else "")
+
+
+def _readable(value: object, depth: int = 0) -> str:
+    """Return the start of an answer on one line, without the marks of Markdown, and without outer brackets."""
+    if word_for_empty(value):
+        return word_for_empty(value)
+    if isinstance(value, str):
+        start = clipped(redacted(str(_plain(value))), 3 * _LONGEST)
+        return _literal(markdown.field_excerpt(start))
+    fields = flattened(value)
+    if WHOLE not in fields and depth < 2:
+        return _listed(fields, list(fields)[:_MOST_ITEMS], lambda field: _readable(field, 2))
+    if depth == 0 and isinstance(value, list | tuple):
+        items = cast("Sequence[object]", value)[:_MOST_ITEMS]
+        separator = ", " if all(isinstance(item, int | float) for item in items) else " • "
+        return separator.join(_readable(item, 1) for item in items)
+    return _literal(value)
+
+
 def _remark(row: BatchRow, replaced: BatchRow | None, cells: Sequence[_Cell]) -> str:
     """Return a row's error, or what the cells of its output cannot say about the result that it has `replaced`."""
     if row.error:
@@ -534,6 +566,8 @@ def _field_cells(row: BatchRow, replaced: BatchRow | None, columns: AnswerColumn
         cell = _compared(_plain(fields.get(path)), _plain(earlier.get(path)))
         if _differs(path, fields, expected):
             cell = cell._replace(note=f"expected {_text(_plain(expected.get(path))) or 'nothing'}")
+        elif cell.was is None and path in fields:
+            cell = _answer_cell(fields[path])
         cells.append(cell)
     if columns.has_rest:
         cells.append(_rest_cell(*map(columns.rest, (fields, earlier, expected))))
@@ -544,22 +578,28 @@ def _rest_cell(fields: Fields, earlier: Fields, expected: Fields) -> _Cell:
     """Return the cell of all values without a column. If some have changed, it has only these."""
     changed = [path for path in {**fields, **earlier} if _differs(path, fields, earlier)]
     shown = changed or list(fields)
-    cell = _compared(_listed(fields, shown), _listed(earlier, shown))
     wrong = [path for path in expected if _differs(path, fields, expected)]
+    if not changed and not wrong:
+        return _Cell(_text(_listed(fields, shown[:_MOST_ITEMS], _readable)))
+    cell = _compared(_listed(fields, shown), _listed(earlier, shown))
     return cell._replace(note=f"expected {_text(_listed(expected, wrong))}") if wrong else cell
 
 
 def _differs(path: Path, left: Fields, right: Fields) -> bool:
     if left.get(path) is right.get(path):
         return False
-    return _text(_plain(left.get(path)), _COMPARED) != _text(_plain(right.get(path)), _COMPARED)
+    return _literal(left.get(path)) != _literal(right.get(path))
 
 
-def _listed(fields: Fields, paths: Sequence[Path]) -> str:
+def _literal(value: object) -> str:
+    return _text(_plain(value), _COMPARED)
+
+
+def _listed(fields: Fields, paths: Sequence[Path], as_text: Callable[[object], str] = _literal) -> str:
     parts: list[str] = []
     for path in paths:
         if path in fields:
-            text = _text(_plain(fields[path]), _COMPARED)
+            text = as_text(fields[path])
             parts.append(text if path == WHOLE else f"{'.'.join(path)}: {text}")
     return joined(*parts)
 

@@ -55,6 +55,14 @@ def test_a_wrong_field_shows_the_expected_value():
     ]
 
 
+def test_a_cell_reads_like_an_answer_unless_it_is_compared():
+    answer = {"why": "## Late\n**30** days, $x^2$", "file": "__init__.py", "tags": ["a", "b"], "notes": []}
+    assert table(card(row("a", answer)))[1][1:5] == ["Late 30 days, $x^2$", "__init__.py", "a • b", "empty"]
+    assert table(card(row("a", list(range(500)))))[1][1].endswith("… · 500 items")
+    assert table(card(row("a", {"why": "**30**"}, {"why": "30"})))[1][1] == "[-30-] {+**30**+}"
+    assert table(card(row("a", "**30**", expected="30"), is_evaluation=True))[1][1:3] == ["**30**", "30"]
+
+
 def test_failed_rows_and_other_answers_lose_nothing():
     rows = [row("a", Refund(cents=1, reason="x")), row("b", "No idea."), row("c", None, error="KeyError: 7")]
     assert table(card(*rows)) == [
