@@ -72,8 +72,9 @@ export class Tries {
     this.tries = tries;
     this.root.hidden = !tries;
     if (tries && differs((each) => each.tries)) this.showPosition(tries);
-    if (differs((each) => [each.lead, each.news, each.reads, each.tries?.html])) {
+    if (differs((each) => [each.lead, each.news, each.reads, each.tries?.html, each.left_out])) {
       this.notice.replaceChildren(make("b", {}, lead), ` ${news} `, ...inert(`${reads?.html ?? ""} ${tries?.html ?? ""}`));
+      if (frame.left_out) this.notice.append(make("div", { class: "ab-left-out" }, frame.left_out));
     }
     if (differs((each) => [each.tries?.effects, each.tries?.more_effects])) this.showEffects(tries);
     this.compare.textContent = tries?.compare ?? "Compare";

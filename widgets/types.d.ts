@@ -214,6 +214,7 @@ declare namespace ab {
     tab: string;
     fork: string | null;
     tries: TryNote | null;
+    left_out: string;
     reads?: { html: string };
     update?: boolean;
   }

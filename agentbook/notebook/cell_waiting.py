@@ -52,8 +52,9 @@ async def _fail_if_a_try_asks(run: Run) -> None:
         await asyncio.sleep(_TICK_SECONDS)
     for held in await asyncio.to_thread(run.pending, 0):
         if EARLIER_TRY in held.prompt:
+            asked = f"{sentence(held.prompt, _PROMPT)} {held.warning}".rstrip()
             raise UsageError(
-                f"Run {run.id} waits for an approval: {sentence(held.prompt, _PROMPT)}\n"
+                f"Run {run.id} waits for an approval: {asked}\n"
                 "Answer it (`agentbook pending`), and execute the notebook again. If this is other work, give it its "
                 "own run, as in --run order-{order}."
             )

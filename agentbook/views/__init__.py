@@ -11,7 +11,18 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from agentbook.views import call_list, card_file, costs, dashboard, events, read_only_card, run_facts, state, tables
+    from agentbook.views import (
+        call_list,
+        card_file,
+        costs,
+        dashboard,
+        events,
+        left_out,
+        read_only_card,
+        run_facts,
+        state,
+        tables,
+    )
     from agentbook.views.chat import asks, forms, transcript
     from agentbook.views.chat import types as chat_types
     from agentbook.views.graph import agent_outline, run_graph
@@ -27,6 +38,7 @@ __all__ = [
     "dashboard",
     "events",
     "forms",
+    "left_out",
     "read_only_card",
     "run_facts",
     "run_graph",

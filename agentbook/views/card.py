@@ -42,6 +42,7 @@ class Frame:
         is_finished: whether the last exchange has finished. The card then grows until all of it is in sight.
         tries: set if the run is one of several tries.
         update: whether to offer the "Update" button beside the line on `reads`.
+        left_out: the sentences on the steers and stops of earlier runs that a try or a fork lacks.
     """
 
     title: str = ""
@@ -64,6 +65,7 @@ class Frame:
     tries: TryNote | None = None
     reads: ReadsLine | None = None
     update: bool = False
+    left_out: str = ""
 
 
 def frame_of(timeline: Timeline, *, asks: Sequence[str], explained: bool, last: str) -> Frame:
@@ -115,10 +117,10 @@ def for_execution(
         if not frame.is_finished or last is None or last > at:
             return frame
         reads = reads_line(checked, is_recorded=True)
-        return replace(frame, lead="", news=words.RECORDED_RESULT, recorded=last, tries=tries, reads=reads)
+        return replace(frame, lead="", news=words.RECORDED_RESULT, recorded=last, tries=tries, reads=reads, left_out="")
     if found == "finished" and frame.ended is not None and frame.ended <= at:
         news = f"{words.RECORDED_RESULT} Nothing was executed or paid for again."
-        return replace(frame, lead="", news=news, recorded=frame.ended, tries=tries)
+        return replace(frame, lead="", news=news, recorded=frame.ended, tries=tries, left_out="")
     if found == "taken_up" and not frame.eventful:
         return replace(frame, lead="Resumed.", news="This run was started earlier. Completed calls are not repeated.")
     return frame

@@ -253,7 +253,7 @@ class LiveRuns:
                 continue
             self._asks_read.add(run)
             try:
-                asks = tuple(await asks_of(self.book.core, snapshot))
+                asks = tuple(await asks_of(self.book.core, snapshot, warns=True))
             except AgentbookError as error:
                 log.debug("run %s: could not read its pending requests, will retry: %s", run, error)
                 continue

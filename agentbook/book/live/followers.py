@@ -24,6 +24,7 @@ from agentbook.book import Book
 from agentbook.book.live.run_state import POLL_SECONDS, HolderProbe, Idleness, SnapshotCache
 from agentbook.book.live.sub_agents import FollowedSubAgents
 from agentbook.book.live.try_reader import TryReader
+from agentbook.book.reading.interventions import earlier_runs
 from agentbook.book.reading.live_facts import asks_of, facts, inputs_of
 from agentbook.book.waiting import breakpoints
 from agentbook.durable.journal.payloads import filled_to_show, references
@@ -38,9 +39,10 @@ from agentbook.jetstream.client.streams import JOURNAL
 from agentbook.views.chat import display as chat_display
 from agentbook.views.chat.display import Chat
 from agentbook.views.chat.drafts import Drafts, InFlight, render_draft
-from agentbook.views.chat.exchanges import as_try
+from agentbook.views.chat.exchanges import as_try, with_left_out
 from agentbook.views.chat.transcript import Transcript, chat_of
 from agentbook.views.chat.types import Ask, Draft, InputStatus
+from agentbook.views.left_out import EarlierRun, left_out
 from agentbook.views.messages import Message as ViewMessage
 from agentbook.views.messages import to_json
 from agentbook.views.run_facts import RunFacts
@@ -468,10 +470,12 @@ class LiveChat(LiveView):
         self._seen: RunSnapshot | None = None
         self._pending: tuple[list[InputStatus], list[Ask]] = ([], [])
         self._tries = TryReader(live.book.core.connection)
+        self._earlier: tuple[RunSnapshot, list[EarlierRun]] | None = None
 
     def reread_tries(self) -> None:
         """Look for other tries again at the next refresh."""
         self._tries.forget_others()
+        self._earlier = None
 
     def troubled(self) -> list[ViewMessage]:
         return self._update(self.chat)
@@ -532,7 +536,11 @@ class LiveChat(LiveView):
     def prepare(self, facts: RunFacts, timeline: Timeline) -> None:
         facts = replace(facts, input=self._input or facts.input)
         chat = chat_of(self._transcript, timeline, facts, *self._pending)
-        self._prepared = as_try(chat, self._tries.facts)
+        chat = as_try(chat, self._tries.facts)
+        if self._earlier is not None:
+            run, earlier = self._earlier
+            chat = with_left_out(chat, left_out(run, self.live.history, earlier))
+        self._prepared = chat
 
     def rebuild(self, timeline: Timeline) -> list[ViewMessage]:
         changed = self._update(self._prepared)
@@ -552,6 +560,8 @@ class LiveChat(LiveView):
                 self._large.popleft()
             if self._with_tries:
                 await self._tries.read(run)
+                if self._earlier is None and run.status != "purged":
+                    self._earlier = run, await earlier_runs(self.live.book.core.connection, run)
         except AgentbookError as error:
             log.debug("run %s: could not read a large value or another try, will retry: %s", self.live.run, error)
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 from pydantic import JsonValue
 
 from agentbook.base import codec
-from agentbook.base.ids import CELL_REQUEST, OPENING, try_id, try_number
+from agentbook.base.ids import OPENING, try_id, try_number
 from agentbook.book.tries import OtherEffect, TryReuse, reuse_of, tries_among
 from agentbook.durable.calls.rereads import Checked, WhyNotRun, why_kept
 from agentbook.durable.journal.approval_requests import argument_lines, key_of_approval, name_in
@@ -140,7 +140,6 @@ class _Comparer:
             reused_within=Counter(
                 call.position.partition("/")[0] for call in calls if call.parent and _is_reused(call)
             ),
-            left_behind=_left_behind(previous, own),
             effects=tuple([await self._effect(effect, previous) for effect in reuse.other_effects]),
             remarks={call.position: remark for call in calls if (remark := _remark(call, reuse))},
             held=await self._held(calls, reuse.other_effects),
@@ -230,23 +229,6 @@ class _Comparer:
                     maker = words.maker(effect.source, self._run.run)
                     held[key] = ArgumentDifference(found[1].name, maker, already_called(effect.label), changes)
         return held
-
-
-def _left_behind(previous: Exchanges, own: Exchanges) -> Counter[str]:
-    """Count the typed messages that only the previous try has read, by the message that stands for their exchange."""
-    repeated = {key for calls in own.values() for key in _typed(calls)}
-    counts = Counter[str]()
-    for earlier, calls in previous.items():
-        message = counterpart(earlier, previous, own)
-        if message is not None:  # otherwise its cell has not run yet, and may still repeat them
-            counts[message] += len(_typed(calls) - repeated)
-    return counts
-
-
-def _typed(calls: Iterable[Call]) -> set[str]:
-    """Return the request ids of the steers and follow-ups that no cell has sent."""
-    messages = (call for call in calls if call.kind == "input" and call.name in ("steer", "follow_up"))
-    return {call.key for call in messages if call.parent is None and not call.key.startswith(CELL_REQUEST)}
 
 
 def _in_brief(sections: Mapping[str, str], other: Mapping[str, str]) -> dict[str, str]:

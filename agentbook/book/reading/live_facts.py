@@ -17,6 +17,7 @@ from agentbook import views
 from agentbook.base.codec import schemas
 from agentbook.base.halt_messages import dropped_messages, how_to_drop_messages, how_to_resume
 from agentbook.base.notices import printable, what_happened
+from agentbook.book.reading.interventions import with_warnings
 from agentbook.book.runtime.core import Core
 from agentbook.durable.calls.mismatches import SET_ORDER, why_abandoned
 from agentbook.durable.journal.approval_requests import read_arguments, without_warning
@@ -87,13 +88,15 @@ async def inputs_of(connection: Connection, run: RunSnapshot) -> list[InputStatu
     return [_status_of(item, await _text_of(connection, item)) for item in messages[-_KEPT:]]
 
 
-async def asks_of(core: Core, run: RunSnapshot, *, shows_commands: bool = False) -> list[Ask]:
-    """Return what a run needs from the user. With `shows_commands`, read its whole journal for their positions."""
+async def asks_of(core: Core, run: RunSnapshot, *, shows_commands: bool = False, warns: bool = False) -> list[Ask]:
+    """Return what a run needs from the user. `shows_commands` and `warns` (`Waiting.warning`) read whole journals."""
     if run.ended:
         return []
     waiting = [item async for item in waiting_in(core.connection, run)]
     if shows_commands:
         waiting = await with_positions(core.connection, waiting)
+    if warns:
+        waiting = await with_warnings(core.connection, waiting)
     unknown = {call.subject: call for item in waiting for call in item.unknown}
     refused = core.cells.refused.get(run.run)
     if refused is not None:
@@ -172,6 +175,7 @@ def _status_of(stored: StoredInput, text: str) -> InputStatus:
 async def _approval_ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> Ask:
     arguments = cast("JsonValue", waiting.input)
     title = printable(waiting.prompt)
+    html = views.asks.approval(title, unsafe=waiting.unsafe, runs_code=waiting.runs_code)
     ask = views.chat_types.Ask(
         "approval",
         waiting.subject,
@@ -182,7 +186,7 @@ async def _approval_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
         fields=tuple(views.forms.argument_fields(arguments, waiting.parameters)) or None,
         pretend=arguments is not None,
         runs_code=waiting.runs_code,
-        html=views.asks.approval(title, unsafe=waiting.unsafe, runs_code=waiting.runs_code),
+        html=html + views.asks.warning(waiting.warning),
         lines=waiting.text,
         position=waiting.position,
         unsafe=waiting.unsafe,

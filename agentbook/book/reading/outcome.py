@@ -28,6 +28,7 @@ from agentbook.base.errors import (
 )
 from agentbook.base.halt_messages import describe_unknown
 from agentbook.base.ids import OPENING
+from agentbook.book.reading.interventions import for_user, with_warnings
 from agentbook.durable.journal.check import CheckReport, combined
 from agentbook.durable.journal.effect_ledger import audit_keys
 from agentbook.durable.journal.error_locations import place_in_user_code
@@ -46,7 +47,7 @@ from agentbook.durable.runs.status_words import INTERRUPTED, word_of
 from agentbook.durable.runs.storage import Read, output_of
 from agentbook.history.calls import Call, usage_of
 from agentbook.history.run_history import History
-from agentbook.history.stored_calls import positions_in, show_positions, with_positions
+from agentbook.history.stored_calls import positions_in, show_positions
 from agentbook.jetstream.client.connection import Connection
 from agentbook.views.untrusted_text import gist
 from agentbook.views.words import FOR_CALLER, NEEDS_ANSWER, left_to_check, waiting, waits_for
@@ -305,7 +306,8 @@ async def _outcome_snapshot(connection: Connection, run: str, until_pause: bool)
         raise RunEnded(f"Run {run} was purged.")
     refuse_suspended(snapshot)
     if _waits(snapshot):
-        prompts = [summary(item, 200) async for item in waiting_in(connection, snapshot) if item.prompt]
+        asked = [item async for item in waiting_in(connection, snapshot) if item.prompt]
+        prompts = [summary(item, 200) for item in await with_warnings(connection, asked)]
         # A sub-agent's handle and the shell command would read one position differently.
         positions = None
         if prompts and snapshot.parent is None:
@@ -365,7 +367,7 @@ async def next_pending(connection: Connection, run: str, seconds: float) -> list
         snapshot = await until(connection, run, lambda _: True)
         if snapshot.ended:
             return []
-        found = await with_positions(connection, [item async for item in waiting_in(connection, snapshot)])
+        found = await for_user(connection, [item async for item in waiting_in(connection, snapshot)])
         if found or loop.time() >= end:
             return found
         if not has_work(snapshot) and await is_idle(connection, snapshot):

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from agentbook.agents.worker.who_executes_a_run import ask_owner
+from agentbook.book.reading.interventions import for_user
 from agentbook.book.reading.outcome import summary
 from agentbook.durable.journal.records import FailedRequest, Record, Timer
 from agentbook.durable.runs import storage
@@ -26,7 +27,6 @@ from agentbook.durable.runs.liveness import (
 from agentbook.durable.runs.pending import Waiting, waiting_in
 from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.durable.runs.timers import now_of
-from agentbook.history.stored_calls import with_positions
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.streams import TASKS
 from agentbook.views.untrusted_text import sentence
@@ -76,7 +76,7 @@ async def why_stuck(connection: Connection, run: RunSnapshot, *, positions: bool
     """
     items = [item async for item in waiting_in(connection, run)]
     if positions:
-        items = await with_positions(connection, items)
+        items = await for_user(connection, items)
     reasons = [_pending(item) for item in items]
     if run.suspended or any(item.kind == "unreadable" for item in items):
         return reasons

@@ -14,6 +14,7 @@ from agentbook.base.errors import AgentbookError, OperationRejected
 from agentbook.base.notices import PREFIX, notify, one_message, redacted
 from agentbook.book.commands import operations
 from agentbook.book.commands.typed_answers import TypedText
+from agentbook.book.reading.interventions import for_user
 from agentbook.book.reading.outcome import summary, until
 from agentbook.book.runtime.core import Core
 from agentbook.book.waiting.front_end import KernelCell, Terminal, one_prompt_at_a_time
@@ -22,7 +23,6 @@ from agentbook.durable.journal.approval_requests import call_in, subject_of_appr
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import ASKING, Waiting, asked_by, waiting_in
 from agentbook.durable.runs.snapshots import RunSnapshot
-from agentbook.history.stored_calls import with_positions
 from agentbook.jetstream.client.outages import be_patient
 from agentbook.views.untrusted_text import sentence
 
@@ -60,7 +60,7 @@ async def ask_while_waiting(core: Core, run: str, front_end: Terminal | KernelCe
             asked.update(item.subject for item in items)
             if items:
                 place = await find_card() if find_card else None
-                for item in await with_positions(core.connection, items):
+                for item in await for_user(core.connection, items):
                     await _ask(core, item, front_end, place)
             await until(core.connection, run, lambda now, seen=seen: now != seen)
 
@@ -107,7 +107,7 @@ async def _once_open(core: Core, run: str, subject: str) -> Waiting:
         await asyncio.sleep(_POLL_SECONDS)
         item = await _open_question(core, run, subject)
         if item is not None:
-            return (await with_positions(core.connection, [item]))[0]
+            return (await for_user(core.connection, [item]))[0]
 
 
 async def _prompt_while_open(core: Core, item: Waiting, front_end: Terminal | KernelCell, heading: str) -> None:

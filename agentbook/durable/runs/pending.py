@@ -80,6 +80,7 @@ class Waiting:
         unsafe: True if the call to approve is unsafe, so that it is not started again after a crash.
         without: for an ``error``, how the conversation can continue without the messages that may have caused it:
             the request ids for `Run.withdraw`, or ``stop`` for `Run.stop`. None if there are no such messages.
+        warning: for an approval, the steers and stops of an earlier run that this run lacks, in words. Otherwise "".
     """
 
     kind: WaitingKind
@@ -103,6 +104,7 @@ class Waiting:
     runs_code: bool = False
     unsafe: bool = False
     without: WithoutMessages | None = None
+    warning: str = ""
 
     @property
     def label(self) -> str:
@@ -125,7 +127,8 @@ class Waiting:
     def text(self) -> str:
         """The `prompt` or the `cause`, for a reader: a long call has a line for each field."""
         if self.kind == "approval":
-            return prompt_text(self.prompt, runs_code=self.runs_code)
+            prompt = prompt_text(self.prompt, runs_code=self.runs_code)
+            return "\n  ".join(filter(None, [prompt, self.warning]))
         return self.prompt or self.cause
 
     def __str__(self) -> str:

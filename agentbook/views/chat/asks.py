@@ -44,10 +44,11 @@ def approval(prompt: str, *, unsafe: bool = False, runs_code: bool = False, know
             shown += f'<div class="ab-reason">{values.marked(request.reason)}</div>'
         if request.arguments:
             shown += values.exact(request.arguments, runs_code=runs_code)
-    warning = prompt.removeprefix(recorded).strip()
-    if warning:
-        shown += f'<div class="ab-reason ab-warning">{escape(warning)}</div>'
-    return shown
+    return shown + warning(prompt.removeprefix(recorded).strip())
+
+
+def warning(text: str) -> str:
+    return f'<div class="ab-reason ab-warning">{escape(text)}</div>' if text else ""
 
 
 def earlier_approval(prompt: str, *, runs_code: bool) -> str | None:

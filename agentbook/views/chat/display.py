@@ -49,6 +49,7 @@ from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.layout import PlacedEntry, arrange
 from agentbook.views.chat.types import YOU, Ask, Box, Draft, Entry, InputStatus
 from agentbook.views.html import breakable, figure
+from agentbook.views.left_out import LeftOut
 from agentbook.views.messages import Message, to_json
 from agentbook.views.run_head import Head
 from agentbook.views.state import line_html, line_text
@@ -91,6 +92,7 @@ class Chat:
     frame: Frame = field(default_factory=Frame)
     tries: TryFacts | None = field(default=None, compare=False)
     finished_at: int = field(default=-1, compare=False)
+    left_out: LeftOut | None = field(default=None, compare=False)
 
     @cached_property
     def layout(self) -> list[PlacedEntry]:
@@ -168,6 +170,8 @@ def _html_news(frame: Frame, *, advises_rerun: bool) -> str:
         sentences.append(frame.reads.html)
     if frame.tries and frame.tries.html:
         sentences.append(frame.tries.html)
+    if frame.left_out:
+        sentences.append(f'<div class="ab-left-out">{escape(frame.left_out)}</div>')
     if not sentences:
         return ""
     return f'<div class="{kind}">{" ".join(sentences)}</div>'
@@ -442,6 +446,8 @@ def render_text(chat: Chat) -> str:
         lines.append(news)
     if tries:
         lines += tries.lines()
+    if chat.frame.left_out:
+        lines.append(chat.frame.left_out)
     hidden = len(chat.entries) - SHOWN
     if hidden > 0:
         lines += ["", f"… {plural(hidden, 'earlier message')} …"]

@@ -10,9 +10,10 @@ from agentbook.base import ids
 from agentbook.base.ids import CELL_REQUEST
 from agentbook.views import words
 from agentbook.views.card import Frame
-from agentbook.views.chat.asks import approval, with_position
+from agentbook.views.chat.asks import approval, warning, with_position
 from agentbook.views.chat.display import Chat
 from agentbook.views.chat.types import Ask, Box, Entry
+from agentbook.views.left_out import LeftOut, for_approval, in_words
 from agentbook.views.reads import reads_line
 from agentbook.views.tries import TryFacts
 from agentbook.views.untrusted_text import sentence
@@ -40,6 +41,7 @@ def exchange_of(chat: Chat, message: str | None, typed: str | None = None) -> Ch
     if message is None:
         return ChatExchange(chat, is_current=True)
     exchange = _exchange_of(_with_title(chat, message), message)
+    exchange = replace(exchange, chat=_with_left_out_line(exchange.chat, message))
     return replace(exchange, chat=_with_note(_without_message(exchange.chat, typed), message))
 
 
@@ -113,6 +115,34 @@ def _with_note(chat: Chat, message: str | None) -> Chat:
     note = chat.tries.note(message, is_idle=is_idle)
     reads = None if note.is_outdated else reads_line(note.reads, is_recorded=False)
     return replace(chat, frame=replace(chat.frame, tries=note, reads=reads))
+
+
+def with_left_out(chat: Chat, found: LeftOut) -> Chat:
+    """Add to the whole chat of a try or a fork the steers and stops that it lacks."""
+    if not any(found.values()):
+        return chat
+    asks = tuple(_with_warning(ask, for_approval(found)) for ask in chat.asks)
+    return _with_left_out_line(replace(chat, asks=asks, left_out=found), None)
+
+
+def _with_warning(ask: Ask, text: str) -> Ask:
+    if ask.kind != "approval" or not text:
+        return ask
+    return replace(ask, html=f"{ask.html}{warning(text)}", lines=f"{ask.lines}\n  {text}")
+
+
+def _with_left_out_line(chat: Chat, message: str | None) -> Chat:
+    """Say above the work what an exchange lacks, unless an approval says it, or the user has sent it again."""
+    if chat.left_out is None or (chat.tries and not chat.tries.is_newest):
+        return chat
+    messages = list(chat.left_out)
+    if any(ask.kind == "approval" for ask in chat.asks):
+        messages.pop()
+    queued = {sent.text for sent in chat.queue if sent.open}
+    lacking = [named for id_ in messages if message in (None, id_) for named in chat.left_out[id_]]
+    lacking = [(name, item) for name, item in lacking if item.text not in queued]
+    line = in_words(lacking, f"This {'try' if chat.tries else 'fork'} does not have")
+    return replace(chat, frame=replace(chat.frame, left_out=line))
 
 
 def _exchange_of(chat: Chat, message: str) -> ChatExchange:

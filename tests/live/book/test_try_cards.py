@@ -87,7 +87,7 @@ def test_only_the_card_at_which_a_try_starts_says_why_and_later_only_the_compari
     assert "Try 2 ran because the instructions changed." in compared(second, OPENING)
 
 
-def test_a_try_counts_the_typed_messages_that_it_has_not_repeated(book):
+def test_a_try_quotes_the_typed_messages_that_it_has_not_repeated(book):
     first = answered(book, planned_agent("read"), conversation=True)
     for text in "ab":
         first.follow_up(text)
@@ -95,15 +95,15 @@ def test_a_try_counts_the_typed_messages_that_it_has_not_repeated(book):
     follow_up(first, "from a cell")
 
     repeating = answered(book, planned_agent("read", mail=edited_mail), conversation=True)
-    assert "stayed" not in str(card(repeating))
+    assert "does not have" not in str(card(repeating))
     follow_up(repeating, "from a cell")
     differing = answered(book, planned_agent("read", style="Be brief."), conversation=True)
 
-    said = "2 messages typed in the card stayed in try 2."
+    said = "Try 2 had the follow-up “a” and had the follow-up “b”. This try does not have them."
     assert said in str(card(differing))
     assert said in render_html(card(differing, OPENING))
     follow_up(differing, "from a cell")
-    assert "stayed" not in str(card(differing, f"{CELL_REQUEST}from a cell"))
+    assert "does not have" not in str(card(differing, f"{CELL_REQUEST}from a cell"))
 
 
 @pytest.mark.parametrize(
