@@ -11,19 +11,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from agentbook.views import (
-        call_list,
-        card_file,
-        costs,
-        dashboard,
-        events,
-        left_out,
-        read_only_card,
-        run_facts,
-        state,
-        tables,
-    )
-    from agentbook.views.chat import asks, forms, transcript
+    from agentbook.views import call_list, card_file, costs, dashboard, events, read_only_card, run_facts, state, tables
+    from agentbook.views.chat import asks, forms, left_out, transcript
     from agentbook.views.chat import types as chat_types
     from agentbook.views.graph import agent_outline, run_graph
     from agentbook.views.timeline import run_timeline
@@ -53,6 +42,7 @@ _IN_SUBPACKAGES = {
     "asks": "chat.asks",
     "chat_types": "chat.types",
     "forms": "chat.forms",
+    "left_out": "chat.left_out",
     "run_graph": "graph.run_graph",
     "run_timeline": "timeline.run_timeline",
     "transcript": "chat.transcript",

@@ -77,6 +77,7 @@ def test_a_waiting_cell_is_steered_and_neither_a_restart_nor_an_edit_pays_again(
     notebook.edit("%load_ext", "You handle refunds.", "You handle refunds politely.")
     notebook.run_all()
     expect(card.locator(".ab-difference")).to_contain_text("Try 1 has already called refund")
+    expect(card.locator(".ab-warning")).to_contain_text("Try 1 was steered with")
     assert_readable_in_both_themes(notebook, card)
     press(card, "Deny…")
     press(card, "Deny")

@@ -17,6 +17,7 @@ from agentbook.base.ids import root_of, try_id, try_number
 from agentbook.book.batches.comparison import BatchComparison, compare_batches, kind_of
 from agentbook.book.reading.export import LoadedRun
 from agentbook.book.run import Run, as_loaded
+from agentbook.durable.journal.records import Stopped
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.status_words import word_of
 from agentbook.history.calls import Call, usage_of
@@ -215,7 +216,11 @@ def _outline(handle: Comparable, message: str | None = None) -> _Outline:
     else:
         output = None
         result = _result_without_output(snapshot, calls)
-    seconds = run.timeline.history.totals.seconds
+    history = run.timeline.history
+    last_call = max((call.seqs[0] for call in calls), default=0)
+    if any(isinstance(event.record, Stopped) and event.seq > last_call for event in history.events):
+        result = "(stopped)"
+    seconds = history.totals.seconds
     outline = _Outline(snapshot.run, snapshot, _setup_of(snapshot, calls), calls, output, result, seconds)
     exchanges = by_message(calls)
     if message is None or len(exchanges) == 1:

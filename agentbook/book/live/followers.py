@@ -40,9 +40,9 @@ from agentbook.views.chat import display as chat_display
 from agentbook.views.chat.display import Chat
 from agentbook.views.chat.drafts import Drafts, InFlight, render_draft
 from agentbook.views.chat.exchanges import as_try, with_left_out
+from agentbook.views.chat.left_out import EarlierRun, left_out
 from agentbook.views.chat.transcript import Transcript, chat_of
 from agentbook.views.chat.types import Ask, Draft, InputStatus
-from agentbook.views.left_out import EarlierRun, left_out
 from agentbook.views.messages import Message as ViewMessage
 from agentbook.views.messages import to_json
 from agentbook.views.run_facts import RunFacts

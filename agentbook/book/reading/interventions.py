@@ -1,4 +1,4 @@
-"""Reads the steers and stops of the runs before a try or a fork (`views/left_out.py`). Runs on the service loop."""
+"""Reads the steers and stops of the runs before a try or a fork, for `views/chat/left_out.py`."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from agentbook import views
+from agentbook.base import codec
 from agentbook.base.errors import AgentbookError
 from agentbook.base.ids import try_id, try_number
 from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import Waiting
-from agentbook.durable.runs.snapshots import RunSnapshot
-from agentbook.history.calls import Call
+from agentbook.durable.runs.snapshots import Fork, RunSnapshot
 from agentbook.history.exchanges import by_message
 from agentbook.history.run_history import History
 from agentbook.history.stored_calls import with_positions
@@ -22,7 +22,7 @@ from agentbook.reuse.earlier_runs import load_calls
 from agentbook.reuse.try_ledger import Ledger
 
 if TYPE_CHECKING:
-    from agentbook.views.left_out import EarlierRun
+    from agentbook.views.chat.left_out import EarlierRun
 
 
 async def earlier_runs(connection: Connection, run: RunSnapshot) -> list[EarlierRun]:
@@ -47,16 +47,20 @@ async def earlier_runs(connection: Connection, run: RunSnapshot) -> list[Earlier
         copied_to = 0
         if later is run and run.fork is not None and is_fork:
             name = "The original"
-            copied_to = next((call.seqs[0] for call in history.calls if _is_point(call, run.fork.at)), 0)
+            copied_to = _copied_to(run.fork, history)
         if items:
             found.append(views.left_out.EarlierRun(name, by_message(history.calls), items, copied_to))
         kinds = {"steer"}
         later = earlier
 
 
-def _is_point(call: Call, position: str | None) -> bool:
-    """Return whether a fork leaves its original at a call, or inside the call's sub-agent."""
-    return position is not None and f"{position}/".startswith(f"{call.position}/")
+def _copied_to(fork: Fork, original: History) -> int:
+    """Return `EarlierRun.copied_to`. The point may be inside a sub-agent, or be a message that the fork drops."""
+    for call in original.calls:
+        if fork.at is not None and f"{fork.at}/".startswith(f"{call.position}/"):
+            has_value = fork.change != codec.digest([])
+            return call.seqs[0] if has_value else call.seqs[0] - 1
+    return 0
 
 
 async def _run_before(connection: Connection, run: RunSnapshot) -> RunSnapshot | None:

@@ -47,9 +47,9 @@ from agentbook.views.card import Frame
 from agentbook.views.chat.asks import UNSAFE
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.layout import PlacedEntry, arrange
+from agentbook.views.chat.left_out import LeftOut
 from agentbook.views.chat.types import YOU, Ask, Box, Draft, Entry, InputStatus
 from agentbook.views.html import breakable, figure
-from agentbook.views.left_out import LeftOut
 from agentbook.views.messages import Message, to_json
 from agentbook.views.run_head import Head
 from agentbook.views.state import line_html, line_text

@@ -12,8 +12,8 @@ from agentbook.views import words
 from agentbook.views.card import Frame
 from agentbook.views.chat.asks import approval, warning, with_position
 from agentbook.views.chat.display import Chat
+from agentbook.views.chat.left_out import LeftOut, for_approval, in_words
 from agentbook.views.chat.types import Ask, Box, Entry
-from agentbook.views.left_out import LeftOut, for_approval, in_words
 from agentbook.views.reads import reads_line
 from agentbook.views.tries import TryFacts
 from agentbook.views.untrusted_text import sentence

@@ -1,4 +1,4 @@
-"""A try or a fork says which steers and stops of the runs before it it lacks, also in an approval."""
+"""A try or a fork says which steers and stops of earlier runs it lacks, also in an approval."""
 
 import threading
 
@@ -6,14 +6,17 @@ import pytest
 from support.deadlines import DEADLINE
 from support.processes import wait_until
 
-from agentbook import Agent, ToolCall, tool
+from agentbook import Agent, ToolCall, compare, tool
 from agentbook.base.ids import CELL_REQUEST, OPENING
+from agentbook.book import tries
 from agentbook.book.live.presenters import RunViews
+from agentbook.book.starting import Starter
 from agentbook.durable.calls.rereads import Checked
 from agentbook.views.card import for_execution
 from agentbook.views.chat.display import render_html
 from agentbook.views.chat.exchanges import exchange_of
 
+ORDER = "Refund order 42."
 STEERED = "Try 1 was steered with “only half”."
 PROPOSED = "This call was proposed without that steer."
 
@@ -51,12 +54,16 @@ async def scripted(request):
     return "Done."
 
 
+def billing(instructions):
+    return Agent("billing", model=scripted, tools=[find_order, refund], instructions=instructions)
+
+
 def at_lookup(book, instructions="Refund."):
     """Start a try, which waits in its first tool call until `released` is set."""
     entered.clear()
     released.clear()
-    agent = Agent("billing", model=scripted, tools=[find_order, refund], instructions=instructions)
-    run = book.start(agent, "Refund order 42.", cell="ask", conversation=True)
+    agent = billing(instructions)
+    run = book.start(agent, ORDER, cell="ask", conversation=True)
     assert entered.wait(DEADLINE)
     return run
 
@@ -118,9 +125,9 @@ def test_a_steer_outlives_a_try_that_lacks_it_until_it_is_sent_again(book):
 def test_a_try_that_reuses_the_replies_of_a_try_without_the_steer_lacks_it_too(book):
     steered(book)
     approval_of(at_lookup(book, "Be brief."))
-    agent = Agent("billing", model=scripted, tools=[find_order, refund], instructions="Be brief.")
+    agent = billing("Be brief.")
 
-    third = book.start(agent, "Refund order 42.", cell="ask", conversation=True, reread=True)
+    third = book.start(agent, ORDER, cell="ask", conversation=True, reread=True)
 
     assert approval_of(third).warning == f"{STEERED} {PROPOSED}"
     assert third.calls().find("2.0").is_copied
@@ -130,9 +137,9 @@ def test_a_try_that_is_about_to_repeat_the_steer_says_nothing(book):
     steered(book)
     entered.clear()
     released.clear()
-    agent = Agent("billing", model=scripted, tools=[find_order, refund], instructions="Refund.")
+    agent = billing("Refund.")
 
-    second = book.start(agent, "Refund order 42.", cell="ask", conversation=True, reread=True)
+    second = book.start(agent, ORDER, cell="ask", conversation=True, reread=True)
 
     assert entered.wait(DEADLINE)
     assert card(second).frame.left_out == ""
@@ -157,6 +164,22 @@ def test_only_the_exchange_concerned_says_it_and_a_recorded_result_does_not(book
     assert recorded.left_out == ""
 
 
+def test_a_try_that_keeps_a_steered_answer_says_nothing(book):
+    first = steered(book)
+    first.follow_up("Thanks.", request_id=f"{CELL_REQUEST}a")
+    first.wait(DEADLINE)
+    edited = tries.Message("Bye.", f"{CELL_REQUEST}b", replaces=f"{CELL_REQUEST}a")
+    agent = billing("Be brief.")
+    core = book.core
+
+    run_id, as_try = core.service.call(tries.next_try, core, "ask", tries.CurrentCode.of(agent), ["message"], edited)
+    Starter(core).start(agent, ORDER, run_id, None, None, {"conversation": True, "as_try": as_try}, detached=False)
+
+    second = book.get(run_id)
+    second.wait(DEADLINE)
+    assert card(second, None).frame.left_out == ""
+
+
 def test_a_fork_lacks_a_steer_after_its_point_and_so_does_a_fork_of_that_fork(book):
     first = steered(book, "only half” <b>\n\u202e" + "x" * 500)
 
@@ -164,7 +187,9 @@ def test_a_fork_lacks_a_steer_after_its_point_and_so_does_a_fork_of_that_fork(bo
     after = first.fork(at="2.1")
 
     assert approval_of(after).warning == ""
+    assert approval_of(first.fork(at="2.steer", value="pay all")).warning == ""
     warning = approval_of(before).warning
+    assert approval_of(first.fork(at="2.steer")).warning == warning
     assert warning.startswith('The original was steered with “only half" <b> \\u202exxx')
     assert len(warning) < 220
     assert "<b> " not in card(before).asks[0].html
@@ -191,6 +216,7 @@ def test_a_try_says_that_the_previous_one_was_stopped(book):
     second = at_lookup(book, "Be brief.")
 
     assert approval_of(second).warning == "Try 1 was stopped. This call was proposed without that stop."
+    assert "result: ([-stopped-])" in repr(compare(first, second))
 
 
 def test_a_withdrawn_steer_is_not_quoted(book):
