@@ -13,7 +13,9 @@ from difflib import SequenceMatcher
 from html import escape
 from itertools import groupby, starmap
 
-from agentbook.views import markdown
+from pydantic import JsonValue
+
+from agentbook.views import markdown, values
 from agentbook.views.html import breakable, figure
 from agentbook.views.reads import with_code
 from agentbook.views.untrusted_text import prose, visible
@@ -112,6 +114,7 @@ class SideBySide:
         result: the output of each run, or the reason why it has none.
         totals: the status, tokens, cost and duration of each run.
         omitted: a sentence about the further messages of one run, which the other attributes leave out.
+        typed: each result that has fields or items, as plain data.
         why: a sentence on why the second run was started, if it is the first one's next try.
     """
 
@@ -122,6 +125,7 @@ class SideBySide:
     result: Pair
     totals: tuple[str, str]
     omitted: str = ""
+    typed: tuple[JsonValue, JsonValue] = (None, None)
     why: str = ""
 
     @property
@@ -158,10 +162,10 @@ class SideBySide:
         return figure("Comparison", shown, "chat", "comparison")
 
     def _answers(self) -> str:
-        left = _answer(self.result.left or "")
+        left = _answer(self.result.left or "", self.typed[0])
         right = '<div class="ab-dim">The same result.</div>'
         if not self.result.same:
-            right = _answer(self.result.right or "")
+            right = _answer(self.result.right or "", self.typed[1])
         sides = (
             f'<b>{escape(visible(name))}</b> <small class="ab-dim">{escape(totals)}</small>{answer}'
             for name, totals, answer in zip(self.names, self.totals, (left, right), strict=True)
@@ -206,7 +210,9 @@ def _count_identical(pairs: Sequence[Pair]) -> str:
     return ", ".join(plural(count, f"identical {noun}") for noun, count in sorted(counts.items()))
 
 
-def _answer(text: str) -> str:
+def _answer(text: str, typed: JsonValue) -> str:
+    if typed is not None:
+        return markdown.render_typed(typed, values.MESSAGE)
     return f'<div class="ab-md">{markdown.render(prose(text, _MAX_ANSWER))}</div>'
 
 

@@ -64,8 +64,12 @@ class _Outline:
     setup: dict[str, dict[str, str]]
     calls: list[Call]
     output: object
-    result: str
+    answer: object
     seconds: float
+
+    @property
+    def result(self) -> str:
+        return _text(self.answer)
 
     @property
     def status(self) -> str:
@@ -212,16 +216,16 @@ def _outline(handle: Comparable, message: str | None = None) -> _Outline:
     calls = [call for call in run.calls() if not _repeats_answer(call)]
     if snapshot.status == "completed":
         output = run.output(plain=True)
-        result = _text(output)
+        answer = output
     else:
         output = None
-        result = _result_without_output(snapshot, calls)
+        answer = _result_without_output(snapshot, calls)
     history = run.timeline.history
     last_call = max((call.seqs[0] for call in calls), default=0)
     if any(isinstance(event.record, Stopped) and event.seq > last_call for event in history.events):
-        result = "(stopped)"
+        answer = "(stopped)"
     seconds = history.totals.seconds
-    outline = _Outline(snapshot.run, snapshot, _setup_of(snapshot, calls), calls, output, result, seconds)
+    outline = _Outline(snapshot.run, snapshot, _setup_of(snapshot, calls), calls, output, answer, seconds)
     exchanges = by_message(calls)
     if message is None or len(exchanges) == 1:
         return outline
@@ -245,7 +249,7 @@ def _limited(run: _Outline, calls: list[Call]) -> _Outline:
     if calls and calls[-1] is run.calls[-1]:
         return part
     answer = _last_reply(calls)
-    return replace(part, snapshot=run.snapshot.model_copy(update={"status": "completed"}), output=answer, result=answer)
+    return replace(part, snapshot=run.snapshot.model_copy(update={"status": "completed"}), output=answer, answer=answer)
 
 
 def _setup_of(snapshot: RunSnapshot, calls: Sequence[Call]) -> dict[str, dict[str, str]]:
@@ -264,7 +268,7 @@ def _setup_of(snapshot: RunSnapshot, calls: Sequence[Call]) -> dict[str, dict[st
     return setup
 
 
-def _result_without_output(snapshot: RunSnapshot, calls: Sequence[Call]) -> str:
+def _result_without_output(snapshot: RunSnapshot, calls: Sequence[Call]) -> object:
     """Return the last answer of a conversation that waits for a message, and otherwise the run's status."""
     if words.status(snapshot.status, snapshot.step.wait) == words.YOUR_TURN:
         return _last_reply(calls)
@@ -277,9 +281,16 @@ def _result_without_output(snapshot: RunSnapshot, calls: Sequence[Call]) -> str:
     return f"({status})"
 
 
-def _last_reply(calls: Sequence[Call], default: str = "(no answer)") -> str:
-    replies = (_outcome(call) for call in reversed(calls) if call.kind == "model" and not call.parent)
-    return next(replies, default)
+def _last_reply(calls: Sequence[Call], default: object = "(no answer)") -> object:
+    """Return the typed answer in the last reply, or else that reply as text."""
+    reply = next((call for call in reversed(calls) if call.kind == "model" and not call.parent), None)
+    if reply is None:
+        return default
+    match reply.output:
+        case {"tool_calls": [{"name": name, "input": answer}]} if name == FINAL_ANSWER:
+            return answer
+        case _:
+            return _outcome(reply)
 
 
 def _side_by_side(first: _Outline, second: _Outline) -> tuple[SideBySide, str | None]:
@@ -326,7 +337,7 @@ def _up_to(run: _Outline, end: int) -> _Outline:
     if part.status != "completed":
         return part
     # An earlier answer exists only as a reply, which would never equal the other run's typed output.
-    return replace(part, result=_last_reply(part.calls, part.result))
+    return replace(part, answer=_last_reply(part.calls, part.answer))
 
 
 def _further(side: str, calls: Sequence[Call]) -> str:
@@ -354,7 +365,14 @@ def _call_by_call(first: _Outline, second: _Outline) -> tuple[SideBySide, str | 
         ending = "and have the same result" if result.same else "but their results differ"
         summary = f"The runs make the same {words.plural(first.count, 'call')}{order}, {ending}."
     view = SideBySide((first.id, second.id), summary, setup, pairs, result, (first.totals, second.totals))
-    return view, point
+    return replace(view, typed=(_typed(first.answer), _typed(second.answer))), point
+
+
+def _typed(answer: object) -> JsonValue:
+    """Return an answer with fields or items in its own order, which its text does not keep. None for any other."""
+    if not isinstance(answer, dict | list):
+        return None
+    return json.loads(json.dumps(_without_binary(answer), default=repr))
 
 
 def _setup_changes(first: _Outline, second: _Outline) -> Iterator[Pair]:

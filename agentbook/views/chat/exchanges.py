@@ -132,7 +132,10 @@ def _with_warning(ask: Ask, text: str) -> Ask:
 
 
 def _with_left_out_line(chat: Chat, message: str | None) -> Chat:
-    """Say above the work what an exchange lacks, unless an approval says it, or the user has sent it again."""
+    """Say above the work what an exchange lacks, unless an approval says it, or the user has sent it again.
+
+    Only an approval recalls older runs, or one steer would stay on the card through all later edits.
+    """
     if chat.left_out is None or (chat.tries and not chat.tries.is_newest):
         return chat
     messages = list(chat.left_out)
@@ -140,7 +143,7 @@ def _with_left_out_line(chat: Chat, message: str | None) -> Chat:
         messages.pop()
     queued = {sent.text for sent in chat.queue if sent.open}
     lacking = [named for id_ in messages if message in (None, id_) for named in chat.left_out[id_]]
-    lacking = [(name, item) for name, item in lacking if item.text not in queued]
+    lacking = [(name, item) for name, item in lacking if item.is_recent and item.text not in queued]
     line = in_words(lacking, f"This {'try' if chat.tries else 'fork'} does not have")
     return replace(chat, frame=replace(chat.frame, left_out=line))
 

@@ -33,6 +33,7 @@ class Intervention:
     Attributes:
         message: the request id of the message whose exchange it belongs to.
         replies: the names by which a `Call.source` may refer to the replies before it in that exchange.
+        is_recent: whether it is from the previous try, or from the fork's original.
     """
 
     kind: Literal["steer", "stop", "follow-up"]
@@ -41,6 +42,7 @@ class Intervention:
     replies: frozenset[str]
     request_id: str | None = None
     content: JsonValue = None
+    is_recent: bool = True
 
     @property
     def text(self) -> str:

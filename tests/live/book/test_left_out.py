@@ -108,18 +108,27 @@ def test_a_try_quotes_the_steer_while_it_works_and_once_in_each_form_of_its_appr
     assert "only half" not in (tmp_path / "run.html").read_text()
 
 
-def test_a_steer_outlives_a_try_that_lacks_it_until_it_is_sent_again(book):
+def test_a_try_names_the_steer_until_it_is_sent_again(book):
+    steered(book)
+    second = at_lookup(book, "Be brief.")
+    assert STEERED in card(second).frame.left_out
+
+    second.steer("only half")
+
+    assert card(second).frame.left_out == ""
+    released.set()
+    second.wait(DEADLINE)
+    assert card(second).frame.left_out == ""
+
+
+def test_after_a_further_edit_only_an_approval_recalls_the_steer(book):
     steered(book)
     approval_of(at_lookup(book, "Be brief."))
+
     third = at_lookup(book, "Be kind.")
-    assert STEERED in card(third).frame.left_out
-
-    third.steer("only half")
 
     assert card(third).frame.left_out == ""
-    released.set()
-    third.wait(DEADLINE)
-    assert card(third).frame.left_out == ""
+    assert approval_of(third).warning == f"{STEERED} {PROPOSED}"
 
 
 def test_a_try_that_reuses_the_replies_of_a_try_without_the_steer_lacks_it_too(book):

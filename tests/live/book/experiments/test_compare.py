@@ -104,6 +104,23 @@ def test_concurrent_steps_that_finish_in_another_order_do_not_diverge(book):
     assert "different order" in comparison.summary
 
 
+class Report(BaseModel):
+    verdict: str
+    caveats: list[str]
+
+
+def test_the_typed_answers_of_conversations_are_shown_as_fields_in_their_own_order(book):
+    def reporting(verdict):
+        model = ScriptedModel([ToolCall("final_answer", {"verdict": verdict, "caveats": ["Few orders."]})])
+        run = book.start(Agent("clerk", model=model, output=Report), "hi", conversation=True)
+        run.wait(DEADLINE)
+        return run
+
+    html = agentbook.compare(reporting("It is **late**."), reporting("It is lost."))._repr_html_()
+
+    assert re.search(r"<dt>verdict</dt>.*?<strong>late</strong>.*?<dt>caveats</dt>.*?<li>", html, re.DOTALL)
+
+
 def test_a_tool_call_that_has_only_started_at_another_moment_is_not_marked_as_changed(book):
     calls = [ToolCall("look", {"order": order}) for order in (1, 2)]
 
