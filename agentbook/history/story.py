@@ -19,6 +19,7 @@ from agentbook.history.processes import Handover
 from agentbook.history.run_history import History, link_sub_agents
 
 _SEQ = attrgetter("event.record.seq")
+_PLACE = attrgetter("place")
 # The loops over all events compare kinds, because `isinstance` is slow for pydantic models.
 _OF_ROLLBACK = ("saga.failed", "saga.compensated")
 
@@ -31,6 +32,7 @@ class Moment(NamedTuple):
         under: the call under which it is nested: that of a sub-agent, or one that encloses its call.
         call: the call whose row stands here. None for a call's later events, and for events without a call.
         handover: the change of holder whose line stands here. `event` is then the new claim.
+        refused_after: for a refused write, the last sequence before it. `event` is then the fenced claim.
     """
 
     history: History
@@ -38,25 +40,35 @@ class Moment(NamedTuple):
     under: Call | None
     call: Call | None = None
     handover: Handover | None = None
+    refused_after: float | None = None
+
+    @property
+    def place(self) -> float:
+        """The sequence of the record. A refused write has none, and lies between two."""
+        return self.event.seq if self.refused_after is None else self.refused_after + 0.5
 
 
-def story_of(history: History) -> list[Moment]:
-    """Return the events of a run and of the sub-agents that it has adopted, from top to bottom."""
+def story_of(history: History, refusals: Sequence[Moment] = ()) -> list[Moment]:
+    """Return the events of a run and of the sub-agents that it has adopted, from top to bottom.
+
+    Args:
+        refusals: the refused writes to include, of which the journal has no record.
+    """
     outline = _Outline(history)
-    handovers = deque(_handovers(history))
+    fencing = deque(sorted([*_handovers(history), *refusals], key=_PLACE))
     remarks = deque(outline.remarks)
     story: list[Moment] = []
     for moment in outline.flattened():
         seq = moment.event.record.seq
         executed_at = seq
-        if handovers and moment.call and seq < handovers[-1].event.record.seq:
+        if fencing and moment.call and seq < fencing[-1].place:
             executed_at = ran_again_at(moment.history, moment.call) or seq
-        is_due = (handovers and _SEQ(handovers[0]) <= executed_at) or (remarks and _SEQ(remarks[0]) <= seq)
+        is_due = (fencing and fencing[0].place <= executed_at) or (remarks and _SEQ(remarks[0]) <= seq)
         if is_due and (moment.under is None or _is_progress(moment)):
-            due = _until(handovers, executed_at) + _until(remarks, seq)
-            story += _nested(sorted(due, key=_SEQ), moment.under)
+            due = _until(fencing, executed_at) + _until(remarks, seq)
+            story += _nested(sorted(due, key=_PLACE), moment.under)
         story.append(moment)
-    return story + sorted([*handovers, *remarks], key=_SEQ)
+    return story + sorted([*fencing, *remarks], key=_PLACE)
 
 
 def call_tree(history: History, history_of: Callable[[str], History | None]) -> list[Call]:
@@ -114,7 +126,7 @@ def compensated_call(moment: Moment) -> Call | None:
 
 def _handovers(history: History) -> Iterator[Moment]:
     """Yield those of the root. A sub-agent is claimed under its parent's claim, so its own only repeat them."""
-    for handover in sorted([*history.handovers, *history.reclaims], key=attrgetter("claim.seq")):
+    for handover in [*history.handovers, *history.reclaims]:
         yield from _handover_moment(history, handover, None)
 
 
@@ -132,7 +144,7 @@ def _is_progress(moment: Moment) -> bool:
 
 def _until(waiting: deque[Moment], seq: int) -> list[Moment]:
     due: list[Moment] = []
-    while waiting and _SEQ(waiting[0]) <= seq:
+    while waiting and waiting[0].place <= seq:
         due.append(waiting.popleft())
     return due
 

@@ -13,10 +13,11 @@ from agentbook.durable.runs.snapshots import Fork, RunSnapshot, Status, StepSnap
 
 @dataclass(frozen=True, slots=True)
 class RefusedWrite:
-    """A write that the fence rejected. `what` is, for example, ``the result of refund``; empty if there was none."""
+    """A write that the fence rejected, as its `FencedNotice` describes it."""
 
     claim: str
     what: str
+    after: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -37,7 +37,8 @@ def test_two_holders_of_one_run_and_the_fence_refuses_what_the_first_one_writes(
         assert pair.run.wait() == billing.UNSURE
         assert pair.wake() == "the result of refund"
     assert Ledger(tmp_path / "ledger").count("refund") == 1
-    assert "woke up with the result of refund" in str(pair.run.timeline)
+    assert pair.run.timeline.rows()[-1].label == "woke up with the result of refund"
+    assert pair.run.timeline.rows()[-1].notes == []
     assert pair.run.check()
 
 

@@ -171,6 +171,9 @@ class World:
     async def count(self, _, subject):
         return len(self._matching(subject))
 
+    async def state(self, _):
+        return {"last_seq": len(self.stored)}
+
     async def book_id(self):
         return "0" * 16
 

@@ -20,6 +20,7 @@ from agentbook.durable.journal.resolutions import StatedOutcome
 from agentbook.durable.runs import answers, idempotent_start
 from agentbook.durable.runs.liveness import FencedNotice
 from agentbook.durable.runs.timers import now_of
+from agentbook.jetstream.client.refusals import WrongLastSequence
 from agentbook.reuse.earlier_runs import EarlierRuns
 from agentbook.views.run_facts import RefusedWrite
 from support.perturbed_programs import current
@@ -102,17 +103,22 @@ def saga_tree(seed):
 
 
 class Done(NamedTuple):
-    """An entry of the ledger. `what` is the name of an effect, or ``undo NAME``."""
+    """An entry of the ledger. `what` is the name of an effect, or ``undo NAME``.
+
+    Its function was running between the simulated seconds `began` and `ended`.
+    """
 
     what: str
     process: int
     is_late: bool
+    began: float
+    ended: float
 
 
 async def _do(effect):
     process = current.get()
     await asyncio.sleep(effect.takes / 2)
-    await process.note(effect.name)
+    await process.note(effect.name, effect.takes / 2)
     await asyncio.sleep(effect.takes / 2)
     if effect.fails:
         raise Declined(effect.name)
@@ -120,7 +126,7 @@ async def _do(effect):
 
 
 async def _undo(result):
-    await current.get().note(f"undo {result}")
+    await current.get().note(f"undo {result}", 1)
     await asyncio.sleep(1)
 
 
@@ -193,23 +199,32 @@ class FreezingWorld(World):
     Attributes:
         ledger: the effects and compensations, in the order in which they happened.
         refused: the notices of fenced holders.
+        fenced_at: the simulated second at which each process, by number, first met its fence.
         seen: the run after each fault, at each halt and at its end, each with the ledger until then.
     """
 
     def __init__(self):
         super().__init__()
         self.ledger, self.refused, self.seen = [], [], []
+        self.fenced_at = {}
 
     async def publish(self, subject, data, **options):
-        await current.get().pass_gate(counts=subject.startswith("journal."))
-        return await super().publish(subject, data, **options)
+        is_record = subject.startswith("journal.")
+        await current.get().pass_gate(counts=is_record)
+        try:
+            return await super().publish(subject, data, **options)
+        except WrongLastSequence:
+            if is_record:
+                current.get().meet_fence()
+            raise
 
     publish_decided = publish
 
     async def send(self, subject="", data=b"", **_):
         if subject == self.names.refused(RUN):
             notice = FencedNotice.model_validate_json(data)
-            self.refused.append(RefusedWrite(notice.claim, notice.what))
+            self.refused.append(RefusedWrite(notice.claim, notice.what, notice.after))
+            current.get().meet_fence()
 
     async def request(self, *_):
         """Answer a liveness probe like a server without a holder."""
@@ -271,9 +286,14 @@ class InSagaTree(Process):
         if self._frozen.is_set():
             await self._woken.wait()
 
-    async def note(self, what):
+    async def note(self, what, margin):
         await self.pass_gate()
-        self.world.ledger.append(Done(what, self.number, self._woken.is_set()))
+        now = asyncio.get_running_loop().time()
+        self.world.ledger.append(Done(what, self.number, self._woken.is_set(), now - margin, now + margin))
+
+    def meet_fence(self):
+        if self._woken.is_set():
+            self.world.fenced_at.setdefault(self.number, asyncio.get_running_loop().time())
 
     def truth(self, halt):
         if halt.name not in {done.what for done in self.world.ledger}:
@@ -298,6 +318,9 @@ class InSagaTree(Process):
         if self.faults[0].wakes is not None:
             await asyncio.sleep(self.faults[0].wakes)
             self._woken.set()
+            if succeeding.done():
+                await asyncio.sleep(20)
+                await world.look()
         return await succeeding
 
     async def _successor(self):

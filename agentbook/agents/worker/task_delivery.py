@@ -65,6 +65,7 @@ from agentbook.durable.runs.snapshots import RunSnapshot, StopRequest
 from agentbook.durable.runs.storage import Versioned, input_of
 from agentbook.durable.runs.write_notices import stored_cancellation
 from agentbook.jetstream.client.outages import be_patient
+from agentbook.jetstream.client.streams import JOURNAL
 
 log = logging.getLogger(__name__)
 
@@ -498,10 +499,15 @@ class TaskDelivery:
     async def _announce_fenced(self, fenced: Fenced) -> None:
         """Notify watchers that this holder was fenced. The journal cannot show that, since the holder cannot write."""
         claim = self._claim()
-        if self._turn is None or claim is None:
+        if claim is None:
             return
-        what = self._loops.redactor.text(fenced.refused or self._turn.claim.writer.unwritten)
-        notice = FencedNotice(run=self.run, worker=self._worker, claim=claim, what=what)
+        unwritten = (writer.unwritten for writer in self.writers() if writer.unwritten)
+        what = self._loops.redactor.text(fenced.refused or next(unwritten, ""))
+        after = None
+        with contextlib.suppress(*SERVER_ERRORS):
+            state = await self._loops.service.state(JOURNAL)  # the successor may be writing to a sub-agent's journal
+            after = state["last_seq"]
+        notice = FencedNotice(run=self.run, worker=self._worker, claim=claim, what=what, after=after)
         await self._loops.service.send(self._loops.service.names.refused(self.run), notice.encode())
 
 

@@ -61,7 +61,8 @@ class FencedHolders:
             notice = FencedNotice.model_validate_json(message.data)
         except ValidationError:
             return
-        self._refused.setdefault(notice.run, {})[notice.claim] = views.run_facts.RefusedWrite(notice.claim, notice.what)
+        refused = views.run_facts.RefusedWrite(notice.claim, notice.what, notice.after)
+        self._refused.setdefault(notice.run, {})[notice.claim] = refused
         if len(self._refused) > _RUNS:
             del self._refused[next(iter(self._refused))]
         for listener in self._listeners.get(notice.run, ()):

@@ -64,12 +64,14 @@ class FencedNotice(_Notice):
         worker: display name of the process, such as ``kernel 4121``.
         claim: the id of the fenced claim.
         what: the rejected write, or "" if the holder was not writing.
+        after: the last sequence of the journal stream at that moment, or None if it is unknown.
     """
 
     run: str
     worker: str
     claim: str
     what: str
+    after: int | None = None
 
 
 class Superseded(_Notice):

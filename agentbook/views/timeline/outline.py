@@ -5,7 +5,7 @@ The outline covers the whole run, so it holds no text. `rows.py` describes only 
 
 from __future__ import annotations
 
-from collections import defaultdict
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Literal, Self
@@ -127,13 +127,11 @@ class _Tree:
             self._previous |= _previous_events(history)
             claims = history.claims.by_id.values()
             self._retried.update((history, claim.iteration) for claim in claims if claim.attempt > 1)
-        story = story_of(timeline.history)
-        self._refusals = _refusals(timeline, story)
+        story = story_of(timeline.history, list(_refusals(timeline)))
         self._early_fences = set(_early_fences(story))
         for moment in story:
             if moment.history in self._parts:
                 self._add(moment)
-        self.lines += self._refusals[None]
 
     def _add(self, moment: Moment) -> None:
         event = moment.event
@@ -144,8 +142,10 @@ class _Tree:
             self._siblings(moment).append(line)
         elif moment.handover is not None:
             if moment.handover.ended != "released":
-                fence = Line("fence", part, event, handover=moment.handover)
-                self._siblings(moment).extend([fence, *self._refusals[event]])
+                self._siblings(moment).append(Line("fence", part, event, handover=moment.handover))
+        elif moment.refused_after is not None:
+            self._last_siblings.pop(moment.under, None)  # it opens no heading, and later lines must follow it
+            self._below[moment.under].append(Line("refused", part, event))
         elif event.call is None and _is_notable(event, moment.history):
             self._siblings(moment).append(Line("record", part, event))
 
@@ -195,25 +195,15 @@ def _early_fences(story: list[Moment]) -> Iterator[Event]:
             yield moment.event
 
 
-def _refusals(timeline: RunTree, story: list[Moment]) -> dict[Event | None, list[Line]]:
-    """Return the lines of refused writes, by the claim that caused them. None has the rest, as after a cancellation."""
-    lines: dict[Event | None, list[Line]] = defaultdict(list)
-    refusals = [(refused, part) for part in timeline.tree() for refused in part.facts.refused]
-    if not refusals:
-        return lines
-    fences = [moment for moment in story if moment.handover and moment.handover.ended != "released"]
-    fences.sort(key=lambda fence: fence.event.seq)
-    # A process notices one fence in each run of the tree. Those that name a write come first, and suffice.
-    for refused, part in sorted(refusals, key=lambda found: not found[0].what):
-        claim = part.history.claims.by_id.get(refused.claim)
-        event = part.history.event_at(claim.seq) if claim else None
-        if event is None:
-            continue
-        own_fences = (fence.event for fence in fences if fence.history in (part.history, timeline.history))
-        caused = lines[next((fence for fence in own_fences if fence.seq > event.seq), None)]
-        if not caused or (refused.what and all(line.event is not event for line in caused)):
-            caused.append(Line("refused", part, event))
-    return lines
+def _refusals(timeline: RunTree) -> Iterator[Moment]:
+    """Yield the refused writes of a run and its sub-agents. One whose place is unknown comes last."""
+    for part in timeline.tree():
+        for refused in part.facts.refused:
+            claim = part.history.claims.by_id.get(refused.claim)
+            event = part.history.event_at(claim.seq) if claim else None
+            if event is not None:
+                after = math.inf if refused.after is None else refused.after
+                yield Moment(part.history, event, None, refused_after=after)
 
 
 def _previous_events(history: History) -> dict[Event, Event | None]:

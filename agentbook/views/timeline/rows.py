@@ -273,12 +273,18 @@ def _remark(line: Line) -> Row:
         case "fence" if line.handover:
             return _fence(line.handover, line)
         case "refused":
-            what = next(refused.what for refused in facts.refused if refused.claim == record.claim)
-            if not what:
-                return Row("noticed the fence", cells=_own_cell(line, Mark("⊘ already fenced", "bad")))
-            return Row(f"woke up with {visible(what, 60)}", cells=_own_cell(line, Mark("⊘ write refused", "bad")))
+            return _refused(line)
         case _:
             return _record(line)
+
+
+def _refused(line: Line) -> Row:
+    refused = next(refused for refused in line.timeline.facts.refused if refused.claim == line.event.claim)
+    notes = [Mark("it is unknown when this happened")] if refused.after is None else []
+    if not refused.what:
+        return Row("noticed the fence", cells=_own_cell(line, Mark("⊘ already fenced", "bad")), notes=notes)
+    cells = _own_cell(line, Mark("⊘ write refused", "bad"))
+    return Row(f"woke up with {visible(refused.what, 60)}", cells=cells, notes=notes)
 
 
 def _own_cell(line: Line, mark: Mark) -> dict[int, Mark]:

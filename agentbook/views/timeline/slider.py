@@ -128,7 +128,8 @@ class Past:
         return {"variables": state.at_slider(histories[run], is_present=False, is_marked=run == writer, owner=owner)}
 
     def _until(self, run: str, seq: int) -> Timeline:
-        facts = replace(self._facts[run], status=None, no_holder=False, silent=False, refused=())
+        refused = tuple(write for write in self._facts[run].refused if write.after is not None and write.after < seq)
+        facts = replace(self._facts[run], status=None, no_holder=False, silent=False, refused=refused)
         if run not in self._builders:
             self._builders[run] = TimelineBuilder(History())
         builder = self._builders[run]

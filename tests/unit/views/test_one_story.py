@@ -7,7 +7,7 @@ import asyncio
 import os
 import random
 from collections import defaultdict
-from itertools import combinations
+from itertools import combinations, product
 
 import pytest
 from support.program_hosts import HOSTS, World
@@ -31,7 +31,7 @@ def faults_for(seed, places):
     rng = random.Random(f"{seed} faults")
     first = rng.randint(2, places)
     nths = [first, rng.randint(2, 12)] if rng.random() < 0.3 else [first]
-    return [Fault(nth, rng.choice((None, None, 0.5, 4))) for nth in nths]
+    return [Fault(nth, rng.choice((None, None, 0.5, 4, 9, 500))) for nth in nths]
 
 
 def departures(run, program, ledger):
@@ -73,6 +73,28 @@ def departures(run, program, ledger):
         yield from (f"{what} is told, but did not happen" for what in places if "undo" in what and what not in happened)
 
 
+def misplaced_refusals(run, program, ledger, fenced_at):
+    """Yield each effect that the timeline shows on the wrong side of a refused write."""
+    names = {call.position: call.name for call in run.calls()}
+    places, refusals = {}, {}
+    for place, row in enumerate(run.timeline.rows()):
+        if row.position in names:
+            places[names[row.position]] = place
+        elif row.label.startswith("compensate "):
+            places["undo " + names[row.label.split()[1]]] = place
+        refusals |= {process: place for process, mark in row.cells.items() if mark.text.startswith("⊘")}
+    if len(refusals) != len(run.refused):
+        yield f"{len(run.refused)} processes met their fence, but {len(refusals)} are told"
+    latest = {done.what: done for done in ledger if not done.is_late and done.what in places}
+    for (process, place), done in product(refusals.items(), latest.values()):
+        if done.began > fenced_at[process] and places[done.what] < place:
+            yield f"{done.what} happened after process {process} was refused, but is told before"
+        # The rows of one lane stay together, so a later row of another lane may come first.
+        is_in_lane = any(program.may_overlap(done.what, effect.name) for effect in program.effects())
+        if done.ended < fenced_at[process] and places[done.what] > place and not is_in_lane:
+            yield f"{done.what} happened before process {process} was refused, but is told after"
+
+
 def _wrong_origins(calls, program, ledger):
     effects = {effect.name for effect in program.effects()}
     done_by = {(done.what, done.process) for done in ledger}
@@ -100,6 +122,8 @@ def test_all_views_tell_what_happened_in_a_saga_with_sub_agents(third):
         assert end in ("completed", "aborted"), f"SEED={seed}"
         for run, ledger in (*undisturbed.seen, *world.seen):
             wrong = list(disagreements(run)) or list(departures(run, program, ledger))
+            if run.refused:
+                wrong += misplaced_refusals(run, program, ledger, world.fenced_at)
             assert not wrong, f"SEED={seed}: {wrong[0]}\n{program}\n{faults}\n\n{run.timeline}\n\n{run.chat}"
 
 

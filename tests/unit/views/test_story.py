@@ -21,7 +21,7 @@ from agentbook.history.run_history import History
 from agentbook.history.story import call_tree
 from agentbook.views.chat import transcript
 from agentbook.views.graph.run_graph import of_run
-from agentbook.views.run_facts import RefusedWrite, RunFacts
+from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline.run_timeline import Timeline, TimelineBuilder, build
 
 DECLINED = ErrorInfo(type="Declined", message="")
@@ -138,18 +138,6 @@ def test_a_growing_chat_with_a_sub_agent_equals_one_that_is_built_at_once():
         so_far.runs[record.run].records.append(record)
         timeline = builders["r"].build(RunFacts()).adopt(lambda run: builders[run].build(RunFacts()))
         assert transcript.chat_of(growing, timeline, RunFacts()) == so_far.chat()
-
-
-def test_a_process_that_wakes_up_is_refused_once_for_the_whole_tree():
-    tree = trip()
-
-    def refused(run: str, what: str) -> Timeline:
-        records = tree.runs[run].records
-        return build(records, RunFacts(refused=(RefusedWrite(records[0].claim, what),)))
-
-    timeline = refused("r", "").adopt(lambda run: refused(run, "the result of find"))
-    cells = [mark.text for row in timeline.rows() for mark in row.cells.values()]
-    assert [text for text in cells if text.startswith("⊘")] == ["⊘ write refused"]
 
 
 def test_the_calls_of_concurrent_sub_agents_follow_their_own_rows():

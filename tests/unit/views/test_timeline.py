@@ -122,10 +122,25 @@ def test_a_process_that_released_the_run_is_not_fenced():
 
 def test_a_refused_write_is_in_the_column_of_the_lost_process():
     records = recovered().records
-    facts = RunFacts(refused=(RefusedWrite(records[5].claim, "the result of refund"),))
-    heading, *_, refusal, _ = cells(build(records, facts).to_html())
+    facts = RunFacts(refused=(RefusedWrite(records[5].claim, "the result of refund", records[-1].seq),))
+    heading, *_, refusal = cells(build(records, facts).to_html())
     assert heading[2] == "process 1 lost"
     assert refusal[1:4] == ["woke up with the result of refund", "⊘ write refused", ""]
+
+
+def test_a_refused_write_whose_place_is_unknown_comes_last_and_says_so():
+    records = recovered().records
+    timeline = build(records, RunFacts(refused=(RefusedWrite(records[5].claim, "the result of refund"),)))
+    last = timeline.rows()[-1]
+    assert (last.label, last.notes[0].text) == ("woke up with the result of refund", "it is unknown when this happened")
+
+
+def test_the_slider_shows_a_refused_write_from_the_next_record_on():
+    records = recovered().records
+    refused = RefusedWrite(records[5].claim, "the result of refund", records[-2].seq)
+    past = Past(build(records, RunFacts(refused=(refused,))))
+    assert "write refused" not in past.at(len(records) - 1)["html"]
+    assert "write refused" in past.at(len(records))["html"]
 
 
 @pytest.mark.parametrize(
