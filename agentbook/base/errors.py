@@ -614,8 +614,8 @@ class RunFailed(Failure):
 class SagaAborted(Failure):
     """A saga failed and was rolled back. ``__cause__`` is the error that failed it.
 
-    Calls are identified by step name in a workflow, by key in an agent's run, and by position in a sub-agent, such as
-    ``stay/2.1``.
+    A call is listed by the name of its step or tool, such as ``hotel``. If several calls have the same tool, their
+    positions come first, as in ``2.1 hotel`` or ``stay/2.1 hotel``.
 
     Attributes:
         run: The run id.

@@ -17,6 +17,7 @@ from agentbook.durable.journal.approval_requests import (
 )
 from agentbook.durable.journal.payloads import filled
 from agentbook.durable.journal.reader import read_journal
+from agentbook.durable.journal.saga_compensation import CallName, CallToUndo, RollbackSummary, summarize
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import Waiting, by_position
 from agentbook.durable.runs.snapshots import RunSnapshot
@@ -76,6 +77,35 @@ async def show_positions(connection: Connection, error: BaseException) -> None:
     elif isinstance(error, BaseExceptionGroup):
         for inner in cast("BaseExceptionGroup[BaseException]", error).exceptions:  # pyright: ignore[reportUnnecessaryCast]
             await show_positions(connection, inner)
+
+
+async def rollback_summaries(
+    connection: Connection, run: str, step: str = AGENT_STEP, *, position: str = ""
+) -> list[RollbackSummary]:
+    """Summarize the rollbacks of a run and of its sub-agents, with the positions that the views show.
+
+    Args:
+        position: that of the call that has started the run, if the run is itself a sub-agent.
+    """
+    records = await read_journal(connection, run, step)
+    history = History(records)
+    prefix = f"{position}/" if position else ""
+
+    def name_of(planned: CallToUndo) -> CallName:
+        own, tool = planned.name
+        start = history.event_at(planned.start.seq)
+        call = start.call if start else None
+        if call and call.kind == "step" and call.within and call.within.kind == "tool":
+            tool = f"{call.within.name}/{own.rpartition('/')[2]}"
+        if call and tool:
+            own = call.own_position
+        return CallName(prefix + own, tool)
+
+    summaries = [summarize(records, name_of)]
+    callers = {call.child: call for call in history.calls if call.child}
+    for child, call in callers.items():
+        summaries += await rollback_summaries(connection, child, position=prefix + call.own_position)
+    return summaries
 
 
 def _is_key(typed: str, run: str) -> bool:

@@ -97,7 +97,7 @@ async def agent_undone(turn: Turn, agent: BaseAgent, sub_agents: SubAgents) -> N
     if undone.halted:
         raise await journal.block([unpaused_halt(halt) for halt in undone.halted])
     if undone.error is not None and undone.failed is not None:
-        raise await journal.block([compensation_halt(turn.run, undone.failed, undone.error)])
+        raise await journal.block([compensation_halt(turn.run, undone.failed, undone.error, undone.calls)])
     await turn.abort()
 
 

@@ -51,7 +51,6 @@ from agentbook.durable.journal.state_fold import changes_between
 from agentbook.durable.journal.state_store import store_listing
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.answers import AnswersFromInputs
-from agentbook.durable.runs.children import rollback_summaries
 from agentbook.durable.runs.control import allow_as, end
 from agentbook.durable.runs.dispatching import ensure
 from agentbook.durable.runs.events import StepEvent
@@ -60,6 +59,7 @@ from agentbook.durable.runs.snapshots import AGENT_STEP, Final, RunSnapshot, Ste
 from agentbook.durable.runs.storage import Versioned, output_of
 from agentbook.durable.runs.timers import now_of
 from agentbook.durable.runs.transitions import Accepted, advance, schedule_dispatch, with_clocks_started
+from agentbook.history.stored_calls import rollback_summaries
 from agentbook.jetstream.client.connection import Connection
 
 _DRAIN_INTERVAL = 0.02

@@ -35,8 +35,9 @@ from agentbook.durable.journal.error_locations import place_in_user_code
 from agentbook.durable.journal.payloads import filled
 from agentbook.durable.journal.reader import FoldCache, audit, read_fold, read_journal
 from agentbook.durable.journal.records import Commit, InputPlaced, Record, Wait
+from agentbook.durable.journal.saga_compensation import report_of
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.children import children_in, rollback_summaries, usage_below
+from agentbook.durable.runs.children import children_in, usage_below
 from agentbook.durable.runs.control import refuse_suspended
 from agentbook.durable.runs.dispatching import halts_of, raise_at_bound
 from agentbook.durable.runs.inputs import queued
@@ -47,7 +48,7 @@ from agentbook.durable.runs.status_words import INTERRUPTED, word_of
 from agentbook.durable.runs.storage import Read, output_of
 from agentbook.history.calls import Call, usage_of
 from agentbook.history.run_history import History
-from agentbook.history.stored_calls import positions_in, show_positions
+from agentbook.history.stored_calls import positions_in, rollback_summaries, show_positions
 from agentbook.jetstream.client.connection import Connection
 from agentbook.views.untrusted_text import gist
 from agentbook.views.words import FOR_CALLER, NEEDS_ANSWER, left_to_check, waiting, waits_for
@@ -240,8 +241,8 @@ async def outcome_of(
     if snapshot.status == "cancelled":
         uncompensated: list[str] = []
         if final is not None and final.journal_seq is not None:
-            for rollback in await rollback_summaries(connection, run, snapshot.step_name):
-                uncompensated += rollback.uncompensated
+            summaries = await rollback_summaries(connection, run, snapshot.step_name)
+            uncompensated = report_of(summaries).uncompensated
         raise RunCancelledError(run, reason, uncompensated)
     if snapshot.status == "aborted":
         await raise_aborted(connection, snapshot)
@@ -529,7 +530,7 @@ async def raise_aborted(connection: Connection, run: RunSnapshot) -> NoReturn:
     summaries = await rollback_summaries(connection, run.run, run.step_name)
     error = run.final.error if run.final is not None else None
     cause = error or next((rollback.cause for rollback in summaries if rollback.cause is not None), None)
-    undone = sorted(one for rollback in summaries for one in rollback.undone)
+    report = report_of(summaries)
     description = ""
     tool_error = None
     if cause is not None:
@@ -538,9 +539,9 @@ async def raise_aborted(connection: Connection, run: RunSnapshot) -> NoReturn:
     raise SagaAborted(
         run.run,
         cause=description,
-        compensated=[subject for _, subject in undone],
-        uncompensated=[subject for rollback in summaries for subject in rollback.uncompensated],
-        unknown=[subject for rollback in summaries for subject in rollback.unknown],
+        compensated=report.compensated,
+        uncompensated=report.uncompensated,
+        unknown=report.unknown,
     ) from tool_error
 
 

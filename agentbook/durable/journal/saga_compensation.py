@@ -19,13 +19,14 @@ Planning is pure. `durable/calls/named/saga.py` runs the compensations.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from pydantic import JsonValue
 
-from agentbook.base.ids import OTHER_RUN
+from agentbook.base.ids import OTHER_RUN, call_position
 from agentbook.durable.journal.fold import Facts, NamedStep, PastCall, tool_calls_in
 from agentbook.durable.journal.records import ErrorInfo, Record, SagaCompensated, StepAttempt, StepValue, ToolIntent
 from agentbook.durable.journal.unknown_outcomes import start_of
@@ -34,6 +35,20 @@ UndoStatus = Literal["skip", "unknown", "undo", "done", "uncompensated", "missed
 
 Undoable = Callable[[str], bool]
 """A predicate: whether the tool or step with the given name has a compensation."""
+
+
+class CallName(NamedTuple):
+    """The position of a call, and its tool. A plain step has no tool, and its name is its position."""
+
+    position: str
+    tool: str = ""
+
+
+def labels_of(calls: Iterable[CallName]) -> dict[CallName, str]:
+    """Name each call by its tool, ``hotel``, and add the position if another call has that name: ``2.1 hotel``."""
+    distinct = set(calls)
+    counts = Counter(call.tool or call.position for call in distinct)
+    return {call: call.tool if counts[call.tool] == 1 else " ".join(call).strip() for call in distinct}
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,9 +68,14 @@ class CallToUndo:
         return start.key if isinstance(start, ToolIntent) else start.name
 
     @property
-    def label(self) -> str:
+    def name(self) -> CallName:
+        """The call's name from its record alone. For another library's tool, the step's name is the position."""
         start = self.start
-        return f"{start.name} ({start.key})" if isinstance(start, ToolIntent) else start.name
+        if isinstance(start, ToolIntent):
+            return CallName(call_position(start.iteration + 1, start.position, start.attempt), start.name)
+        if start.role is not None and start.role.kind == "tool":
+            return CallName(start.name, start.role.name)
+        return CallName(start.name)
 
     @property
     def value(self) -> JsonValue:
@@ -71,31 +91,45 @@ class CallToUndo:
         return None if isinstance(start, StepValue) else start.child
 
 
+Namer = Callable[[CallToUndo], CallName]
+
+
 @dataclass(frozen=True, slots=True)
 class RollbackSummary:
     """The result of a rollback.
 
     Attributes:
         cause: the error that started the rollback, or None if there was no rollback.
-        undone: the compensated calls in order, each as the sequence of its `saga.compensated` record and its name or
-            key. A sub-agent's calls are in its own journal.
+        calls: all calls that the rollback covers, including those that it has skipped.
+        undone: the compensated calls in order, each with the sequence of its `saga.compensated` record. A sub-agent's
+            calls are in its own journal.
         uncompensated: the completed calls that were not compensated.
         unknown: the calls whose outcome is unknown.
     """
 
     cause: ErrorInfo | None = None
-    undone: tuple[tuple[int, str], ...] = ()
-    uncompensated: tuple[str, ...] = ()
-    unknown: tuple[str, ...] = ()
+    calls: tuple[CallName, ...] = ()
+    undone: tuple[tuple[int, CallName], ...] = ()
+    uncompensated: tuple[CallName, ...] = ()
+    unknown: tuple[CallName, ...] = ()
 
-    def renamed(self, name_of: Callable[[str], str]) -> RollbackSummary:
-        """Return the summary with another name for each call."""
-        return replace(
-            self,
-            undone=tuple((seq, name_of(subject)) for seq, subject in self.undone),
-            uncompensated=tuple(map(name_of, self.uncompensated)),
-            unknown=tuple(map(name_of, self.unknown)),
-        )
+
+class RollbackReport(NamedTuple):
+    """The calls of a run and of its sub-agents, as `SagaAborted` lists them."""
+
+    compensated: list[str]
+    uncompensated: list[str]
+    unknown: list[str]
+
+
+def report_of(summaries: Sequence[RollbackSummary]) -> RollbackReport:
+    labels = labels_of(call for summary in summaries for call in summary.calls)
+    undone = sorted(entry for summary in summaries for entry in summary.undone)
+    return RollbackReport(
+        compensated=[labels[call] for _, call in undone],
+        uncompensated=[labels[call] for summary in summaries for call in summary.uncompensated],
+        unknown=[labels[call] for summary in summaries for call in summary.unknown],
+    )
 
 
 def plan_run(records: Sequence[Record], undoable: Undoable) -> list[CallToUndo]:
@@ -160,7 +194,7 @@ def saga_has_ended(facts: Facts, saga: str) -> bool:
     return step is not None and _is_end(step)
 
 
-def summarize(records: Sequence[Record]) -> RollbackSummary:
+def summarize(records: Sequence[Record], name_of: Namer = lambda call: call.name) -> RollbackSummary:
     facts = Facts.of(records)
     made: list[CallToUndo] = []
     if None in facts.failed:  # the whole run was rolled back
@@ -170,13 +204,17 @@ def summarize(records: Sequence[Record]) -> RollbackSummary:
             if saga is not None:
                 made += plan_saga(facts, saga, lambda _: False)
     made = list({call.start.seq: call for call in made}.values())  # nested sagas share their calls
-    undone = {call.start.seq: call.subject for call in made if call.status == "done" and call.child is None}
-    order = sorted((record.seq, of) for of, record in facts.compensated.items() if of in undone)
+    return summary_of([call for call in made if call.child is None], facts, name_of)
+
+
+def summary_of(plan: Sequence[CallToUndo], facts: Facts, name_of: Namer = lambda call: call.name) -> RollbackSummary:
+    undone = ((facts.compensated[call.start.seq].seq, name_of(call)) for call in plan if call.status == "done")
     return RollbackSummary(
         cause=next((failed.cause for failed in facts.failed.values()), None),
-        undone=tuple((seq, undone[of]) for seq, of in order),
-        uncompensated=tuple(call.subject for call in made if call.status == "uncompensated"),
-        unknown=tuple(call.subject for call in made if call.status == "unknown"),
+        calls=tuple(map(name_of, plan)),
+        undone=tuple(sorted(undone)),
+        uncompensated=tuple(name_of(call) for call in plan if call.status == "uncompensated"),
+        unknown=tuple(name_of(call) for call in plan if call.status == "unknown"),
     )
 
 

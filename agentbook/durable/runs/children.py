@@ -7,11 +7,9 @@ from collections.abc import AsyncIterator, Iterable
 from functools import partial
 
 from agentbook.base.errors import JournalError, RunCancelledError, RunEnded
-from agentbook.base.ids import call_position
 from agentbook.base.usage import NO_USAGE, Usage
-from agentbook.durable.journal.reader import FoldCache, look_at_fold, read_fold, read_journal
+from agentbook.durable.journal.reader import FoldCache, look_at_fold, read_fold
 from agentbook.durable.journal.records import Record, StepAttempt, ToolIntent
-from agentbook.durable.journal.saga_compensation import RollbackSummary, summarize
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import AGENT_STEP, Final, RunSnapshot
 from agentbook.durable.runs.storage import Versioned
@@ -95,32 +93,6 @@ async def open_children(connection: Connection, run: RunSnapshot) -> list[str]:
         return []
     called = (call.intent.child for call in fold.intents.values() if call.intent and call.intent.child)
     return list(dict.fromkeys([*called, *fold.facts.open_children()]))
-
-
-async def rollback_summaries(
-    connection: Connection, run: str, step: str = AGENT_STEP, *, position: str = ""
-) -> list[RollbackSummary]:
-    """Summarize the rollbacks of a run and of its sub-agents, whose calls are named by position: ``stay/2.1``.
-
-    Args:
-        position: that of the call that has started the run, if the run is itself a sub-agent.
-    """
-    records = await read_journal(connection, run, step)
-    intents = (record for record in records if isinstance(record, ToolIntent))
-    positions = {intent.key: call_position(intent.iteration + 1, intent.position, intent.attempt) for intent in intents}
-
-    def position_of(subject: str) -> str:
-        key, slash, inner_step = subject.partition("/")
-        own = positions.get(key, key) + slash + inner_step
-        return f"{position}/{own}" if position else own
-
-    summary = summarize(records)
-    summaries = [summary.renamed(position_of) if position else summary]
-    starts = (record for record in records if isinstance(record, ToolIntent | StepAttempt))
-    subjects = {start.child: start.key if isinstance(start, ToolIntent) else start.name for start in starts}
-    for child in children_in(records):
-        summaries += await rollback_summaries(connection, child, position=position_of(subjects[child]))
-    return summaries
 
 
 async def usage_below(connection: Connection, children: Iterable[str]) -> Usage:

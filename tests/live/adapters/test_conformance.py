@@ -298,7 +298,7 @@ def test_closing_the_book_lets_an_unsafe_call_finish(new_book, host, turn_closin
 
 
 def test_a_saga_lists_the_calls_of_its_agent_as_uncompensated(book, host):
-    agent = Shop([1]).agent(host)
+    agent = Shop([1], [2]).agent(host)
 
     @workflow()
     async def trip(run, _):
@@ -306,9 +306,12 @@ def test_a_saga_lists_the_calls_of_its_agent_as_uncompensated(book, host):
             await run.agent("book", agent, "Pay.")
             raise ValueError("the hotel is full")
 
+    run = book.start(trip, None)
     with pytest.raises(SagaAborted) as aborted:
-        book.start(trip, None).wait()
-    assert (len(aborted.value.uncompensated), aborted.value.compensated) == (1, ())
+        run.wait()
+    payments = [f"{call.position} pay" for call in reversed(run.calls()) if call.name == "pay"]
+    assert len(payments) == 2
+    assert (list(aborted.value.uncompensated), aborted.value.compensated) == (payments, ())
 
 
 # Approvals

@@ -210,7 +210,7 @@ def test_a_saga_above_it_names_the_calls_that_it_cannot_undo(new_book):
 
     model = agentbook.ScriptedModel([agentbook.ToolCall("ask", {"input": "go"}), agentbook.ToolCall("fail", {})])
     boss = agentbook.Agent("boss", model=model, tools=[sub_agent("ask", "Ask.", payer), fail])
-    with pytest.raises(agentbook.SagaAborted, match=r"not compensated: 1\.1/payer/pay-1\.1$"):
+    with pytest.raises(agentbook.SagaAborted, match=r"not compensated: pay$"):
         new_book().start(boss, "go", saga=True).wait()
 
 

@@ -56,7 +56,7 @@ from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.error_outcomes import ErrorTypes
 from agentbook.durable.journal.fold import DIED, NamedStep
 from agentbook.durable.journal.records import ErrorInfo, Record, Replay
-from agentbook.durable.journal.saga_compensation import CallToUndo, UndoStatus
+from agentbook.durable.journal.saga_compensation import CallToUndo
 from agentbook.durable.journal.tool_results import error_info
 from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.durable.journal.workflow_records import NamedRecords
@@ -528,7 +528,7 @@ class Sagas:
             return True
         if result.error is None or result.failed is None:
             return False
-        signal = compensation_halt(self.id, result.failed, result.error)
+        signal = compensation_halt(self.id, result.failed, result.error, result.calls)
         if not self.services.mode.pauses:
             raise signal from result.error
         await self.pausing.wait(signal)
@@ -543,26 +543,21 @@ class Sagas:
         facts = self.named.facts
         agents = self.services.agents
         failed = facts.failed[saga].cause
-        done = [planned for planned in result.calls if planned.status == "done" and not (planned.child and agents)]
-        compensated = [(facts.compensated[planned.start.seq].seq, planned.subject) for planned in done]
-        uncompensated = list(result.subjects("uncompensated"))
-        unknown = list(result.subjects("unknown"))
+        own = [planned for planned in result.calls if not (planned.child and agents)]
+        summaries = [saga_compensation.summary_of(own, facts)]
         for planned in result.calls:
-            if planned.child is None or not agents:
-                continue
-            for summary in await agents().summaries(planned.child, planned.subject):
-                compensated += summary.undone
-                uncompensated += summary.uncompensated
-                unknown += summary.unknown
+            if planned.child and agents:
+                summaries += await agents().summaries(planned.child, planned.subject)
+        report = saga_compensation.report_of(summaries)
         book = self.named.writer.book
         stopped = unpaused_halt(result.halted[0], book=book) if result.halted else result.error
         return SagaAborted(
             self.id,
             saga,
             f"{failed.type}: {failed.message}",
-            compensated=[subject for _, subject in sorted(compensated)],
-            uncompensated=uncompensated,
-            unknown=unknown,
+            compensated=report.compensated,
+            uncompensated=report.uncompensated,
+            unknown=report.unknown,
             rollback_error=stopped,
         )
 
@@ -606,9 +601,6 @@ class RollbackResult:
     halted: tuple[Halted, ...] = ()
     error: BaseException | None = None
     failed: CallToUndo | None = None
-
-    def subjects(self, status: UndoStatus) -> tuple[str, ...]:
-        return tuple(call.subject for call in self.calls if call.status == status)
 
 
 async def compensate_all(
@@ -670,9 +662,10 @@ async def compensate_all(
         failpoint("after_compensated", iteration, name)
 
 
-def compensation_halt(run: str, call: CallToUndo, error: BaseException) -> HaltSignal:
+def compensation_halt(run: str, call: CallToUndo, error: BaseException, plan: Sequence[CallToUndo]) -> HaltSignal:
+    label = saga_compensation.labels_of(planned.name for planned in plan)[call.name]
     cause = (
-        f"compensating {' '.join(call.label.split())} raised {type(error).__name__}: {error}\n"
+        f"compensating {' '.join(label.split())} raised {type(error).__name__}: {error}\n"
         f"Fix the error, then continue the rollback: {handle_code(run)}.resume()"
     )
     return HaltSignal(run, cause)

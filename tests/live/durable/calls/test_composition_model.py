@@ -251,8 +251,8 @@ def settled(book, seed):
 
 
 def told(run, name):
-    """Return the id of a call, given its key or position."""
-    return run.calls().find(name).input["call_id"]
+    """Return the id of a call, given its name in a `SagaAborted`."""
+    return run.calls().find(name.split()[0]).input["call_id"]
 
 
 @pytest.mark.slow

@@ -92,8 +92,8 @@ async def book_everything(run, world):
 
 def assert_accounted(error, world):
     assert world.undone == ["flight", "hotel"]
-    assert list(error.compensated) == ["clerk/1.1", "hotel"]
-    assert list(error.uncompensated) == ["nested", "task", "parallel", "step", "clerk/2.1"]
+    assert list(error.compensated) == ["flight", "hotel"]
+    assert list(error.uncompensated) == ["nested", "task", "parallel", "step", "mail"]
 
 
 @pytest.mark.rule("sagas-account-for-every-call")
@@ -154,7 +154,7 @@ def test_cancelling_a_saga_compensates_an_agent_that_waits_for_an_answer(book, w
     run = book.start(trip, None, run_id="r")
     wait_until(lambda: run.status == "waiting")
     run.cancel()
-    with pytest.raises(RunCancelledError, match=r"not compensated: clerk/2\.1$"):
+    with pytest.raises(RunCancelledError, match=r"not compensated: mail$"):
         run.wait()
     assert world.undone == ["flight"]
 

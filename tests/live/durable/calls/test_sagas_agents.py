@@ -104,7 +104,7 @@ def test_a_failing_call_compensates_the_calls_of_all_turns_with_their_inputs_and
         ("flight", "Oslo", 3, "flight Oslo", f"{run.journal()[0].book}.{key(1, turn=2)}.undo"),
         ("flight", "Oslo", 3, "flight Oslo", f"{run.journal()[0].book}.{key(1)}.undo"),
     ]
-    assert (told.compensated, told.uncompensated, told.unknown) == ((key(1, turn=2), key(1)), (), ())
+    assert (told.compensated, told.uncompensated, told.unknown) == (("3.1 flight", "1.1 flight"), (), ())
     assert isinstance(told.__cause__, ToolError)
     assert (told.__cause__.type, told.__cause__.message) == ("NoRoom", "full")
     assert run.status == "aborted"
@@ -115,13 +115,13 @@ def test_a_call_without_compensation_is_listed(book, world):
     world.raises["hotel"] = NoRoom()
     tools = [world.tool("flight", undo=False), world.tool("hotel")]
     told = aborted(start(book, trip(world, FLIGHT, HOTEL, tools=tools)))
-    assert (told.compensated, told.uncompensated) == ((), (key(1),))
+    assert (told.compensated, told.uncompensated) == ((), ("flight",))
 
 
 def test_a_safe_tool_with_a_compensation_is_compensated(book, world):
     world.raises["hotel"] = NoRoom()
     tools = [world.tool("flight", replay="safe"), world.tool("hotel", replay="safe")]
-    assert aborted(start(book, trip(world, FLIGHT, HOTEL, tools=tools))).compensated == (key(1),)
+    assert aborted(start(book, trip(world, FLIGHT, HOTEL, tools=tools))).compensated == ("flight",)
 
 
 def test_the_model_sees_errors_that_do_not_fail_the_run(book, world):
@@ -138,12 +138,12 @@ def test_the_model_sees_errors_that_do_not_fail_the_run(book, world):
 
 def test_an_invalid_input_that_the_tool_itself_raises_fails_the_run(book, world):
     world.raises["hotel"] = agentbook.base.errors.InvalidInput("no such hotel")
-    assert aborted(start(book, trip(world, FLIGHT, HOTEL))).compensated == (key(1),)
+    assert aborted(start(book, trip(world, FLIGHT, HOTEL))).compensated == ("flight",)
 
 
 def test_a_call_that_never_reached_the_service_fails_the_run_and_is_not_compensated(book, world):
     world.raises["hotel"] = NotStarted("no connection")
-    assert aborted(start(book, trip(world, FLIGHT, HOTEL))).compensated == (key(1),)
+    assert aborted(start(book, trip(world, FLIGHT, HOTEL))).compensated == ("flight",)
     assert world.undone_names == ["flight"]
 
 
@@ -162,7 +162,7 @@ def test_resolving_a_call_as_failed_rolls_the_run_back(book, world):
     world.raises["hotel"] = TimeoutError()
     run = start(book, trip(world, FLIGHT, HOTEL, "booked"))
     run.resolve(halt(run).subject, error="no room")
-    assert aborted(run).compensated == (key(1),)
+    assert aborted(run).compensated == ("flight",)
 
 
 def test_a_value_that_cannot_be_stored_halts_because_the_call_happened(book, world):
@@ -246,7 +246,7 @@ def test_an_error_named_like_a_denial_fails_the_run(book, world):
         pass
 
     world.raises["hotel"] = Denied("by the bank")
-    assert aborted(start(book, trip(world, FLIGHT, HOTEL))).compensated == (key(1),)
+    assert aborted(start(book, trip(world, FLIGHT, HOTEL))).compensated == ("flight",)
 
 
 @pytest.mark.usefixtures("short_grace_period")
@@ -281,11 +281,11 @@ def test_a_run_at_its_limit_is_rolled_back_once_an_operator_fails_it(book, world
 def test_a_failing_compensation_halts_the_run_and_resume_retries_it(book, world):
     world.raises = {"hotel": NoRoom(), "undo flight": NoRoom("no answer")}
     run = start(book, trip(world, FLIGHT, FLIGHT, HOTEL))
-    with pytest.raises(RunHalted, match=r"flight \(r\.agent\.1\.1\) raised NoRoom: no answer"):
+    with pytest.raises(RunHalted, match=r"compensating 2\.1 flight raised NoRoom: no answer"):
         run.wait()
     assert snapshot(run).rolling_back
     run.resume()
-    assert aborted(run).compensated == (key(1, turn=1), key(1))
+    assert aborted(run).compensated == ("2.1 flight", "1.1 flight")
     assert world.undone_names == ["flight", "flight", "flight"]
     told = [record.error is not None for record in run.journal() if isinstance(record, SagaCompensated)]
     assert told == [True, False, False]
@@ -298,7 +298,7 @@ def test_a_rollback_uses_the_compensations_of_the_current_code(new_book, world):
     wait_until(lambda: run.status == "halted")
     book.register(trip(world, tools=[world.tool("flight", undo=False), world.tool("hotel")]))
     run.resume()
-    assert aborted(run).uncompensated == (key(1, turn=1), key(1))
+    assert aborted(run).uncompensated == ("2.1 flight", "1.1 flight")
 
 
 def test_a_compensation_receives_large_arguments_and_results_in_full(book, world):

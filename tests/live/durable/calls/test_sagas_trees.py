@@ -68,8 +68,8 @@ def test_a_failure_at_the_root_compensates_completed_sub_agents_in_reverse_order
     assert undone(trip) == ORDER
     assert len(trip.did) == 6
     keys = [f"{call.removesuffix('.undo')}" for _, _, call in trip.undid]
-    assert [run.calls().find(name).key for name in aborted.value.compensated] == keys
-    assert not any("~" in name for name in aborted.value.compensated)
+    assert [run.calls().find(name.removesuffix(" book")).key for name in aborted.value.compensated] == keys
+    assert aborted.value.compensated[:2] == ("2.1/3.1 book", "2.1/2.1/2.1 book")
     assert all(result == f"{what} booked" for what, result, _ in trip.undid)
     children = ["r~agent~1~1", "r~agent~1~1~agent~1~1"]
     assert [book.get(each).status for each in children] == ["aborted"] * 2

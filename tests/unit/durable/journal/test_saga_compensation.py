@@ -295,14 +295,13 @@ def test_sagas_fail_independently_and_the_first_cause_wins(story):
 
 def test_summary_lists_the_compensations_in_order(story):
     flight, hotel = story.call("flight", output=1), story.call("hotel", output=2)
-    mail = story.call("mail", output=3)
+    story.call("mail", output=3)
     story.add(SagaFailed(cause=ERROR))
     story.add(SagaCompensated(of=hotel.seq))
     story.add(SagaCompensated(of=flight.seq))
-    told = saga_compensation.summarize(story.records)
-    compensated = tuple(subject for _, subject in told.undone)
-    assert (told.cause, compensated) == (ERROR, (hotel.key, flight.key))
-    assert (told.uncompensated, told.unknown) == ((mail.key,), ())
+    summary = saga_compensation.summarize(story.records)
+    assert summary.cause == ERROR
+    assert saga_compensation.report_of([summary]) == (["hotel", "flight"], ["mail"], [])
 
 
 def test_a_summary_of_sagas_in_a_run_names_their_steps(story):
@@ -312,9 +311,9 @@ def test_a_summary_of_sagas_in_a_run_names_their_steps(story):
     story.step("own", value=1)
     story.add(SagaFailed(cause=ERROR, saga="trip"))
     story.add(SagaCompensated(of=a.seq))
-    told = saga_compensation.summarize(story.records)
-    compensated = tuple(subject for _, subject in told.undone)
-    assert (told.cause, compensated, told.uncompensated, told.unknown) == (ERROR, ("a",), ("b",), ("c",))
+    summary = saga_compensation.summarize(story.records)
+    assert summary.cause == ERROR
+    assert saga_compensation.report_of([summary]) == (["a"], ["b"], ["c"])
 
 
 def test_unknown_call_of_an_earlier_turn_is_kept_and_can_be_resolved(story):
