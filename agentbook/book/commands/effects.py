@@ -349,7 +349,7 @@ async def _resolve_owner(
 
 async def _resolve_in_ledger(core: Core, state: KeyState, outcome: StatedOutcome, min_age: float | None) -> None:
     connection = core.connection
-    subject = call_key(state.intent) if state.intent else f"of run {state.root}"
+    subject = f"{state.intent.name} ({call_key(state.intent)})" if state.intent else f"of run {state.root}"
     check_age(subject, state.entry.at, min_age, connection.clock)
     resolution = Resolution(
         of=state.intent.seq if state.intent else 0,

@@ -110,13 +110,14 @@ async def resolve(
             if recorded is None:
                 raise _rejection(fold, run, subject, calls)
             if not as_stored.same_as(recorded):
-                raise _already_resolved(subject, recorded)
+                name = f"{start_of(calls[-1]).name} ({subject})" if calls else subject
+                raise _already_resolved(name, recorded)
             return await _resuming_resolution(connection, place, fold)
 
         if ended is not None:
             raise RunEnded(f"Cannot resolve the call: run {run} is already {ended}.")
         start = start_of(next(call for call in reversed(calls) if call.outcome_unknown))
-        check_age(subject, start.at, min_age, connection.clock)
+        check_age(f"{start.name} ({subject})", start.at, min_age, connection.clock)
 
         assert fold.holder is not None, "a call has a claim"
         at = Place(run, step, fold.holder.iteration, fold.holder.attempt)
@@ -232,7 +233,7 @@ async def resolve_as_holder(
         raise OperationRejected(f"Run {writer.place.run} has no halted call {subject}", "not_halted")
     if step.resolution is not None:
         if not as_stored.same_as(step.resolution):
-            raise _already_resolved(subject, step.resolution)
+            raise _already_resolved(f"{start_of(step).name} ({subject})", step.resolution)
         return None
     if in_flight:
         raise OperationRejected(
@@ -242,7 +243,7 @@ async def resolve_as_holder(
     if not step.outcome_unknown:
         raise _already_ended(step, subject, "")
     start = start_of(step)
-    check_age(subject, start.at, min_age, writer.clock)
+    check_age(f"{start.name} ({subject})", start.at, min_age, writer.clock)
     return await writer.append(stated.record(start.seq), what=f"the resolution of {start.name}")
 
 

@@ -301,6 +301,17 @@ def test_a_rollback_uses_the_compensations_of_the_current_code(new_book, world):
     assert aborted(run).uncompensated == ("2.1 flight", "1.1 flight")
 
 
+def test_a_step_inside_a_tool_is_listed_with_that_tool(book, world):
+    @tool(replay="safe")
+    async def look(place: str, *, call: ToolCall) -> None:
+        """Look at a place, and tell the office."""
+        await call.step("mail", world.done.append, place)
+
+    world.raises["hotel"] = NoRoom()
+    run = start(book, trip(world, LOOK, HOTEL, tools=[look, world.tool("hotel")]))
+    assert aborted(run).uncompensated == ("look/mail",)
+
+
 def test_a_compensation_receives_large_arguments_and_results_in_full(book, world):
     big = "x" * 400_000
     world.raises["hotel"] = NoRoom()
