@@ -9,17 +9,21 @@ from pydantic import JsonValue
 from agentbook.base.codec.arrow_and_images import RichPart, StoredTable, outline
 from agentbook.base.notices import RESTARTED, UNCHANGED, split_remarks
 from agentbook.history.calls import Call
-from agentbook.views import values
+from agentbook.views import values, words
 from agentbook.views.highlighting import language_of
 from agentbook.views.untrusted_text import prose, sentence, visible
-from agentbook.views.words import plural
 
 _MOST_LISTINGS = 4
 _CHARACTERS = 10_000
 _IN_ROW = 60
+_EXCERPT = 100
 _REMARK_CHARACTERS = 1_000
 _FOR_THE_MODEL = re.compile(rf"\n(\[(Created|Changed|Deleted): |{re.escape(RESTARTED)}).*\.\]$", re.MULTILINE)
-_IMPORT = re.compile(r"import |from \S+ import ")
+_COMMENTS = {"python": "#", "bash": "#", "sql": "--"}
+_IMPORTS = re.compile(r"\A(?:(?:import|from \S+ import) [^;\n]*\n)+")
+_BREAK_AT_BRACKET = re.compile(r"(?<=[(\[{])\n|\n(?=[)\]}]|\.\w)")
+_BREAK_IN_STATEMENT = re.compile(r"(?<=[,:;|&+])\n|\\\n|\n(?=[-+*|&])")
+_TABLE_RULE = re.compile(r"[-=+|: ]{3,}")
 _LIMITS = values.DisplayLimits(rows=20, text=_CHARACTERS, image=0)
 
 
@@ -63,25 +67,55 @@ def listings_of(call: Call) -> tuple[tuple[str, str], ...]:
     return tuple(listings)
 
 
-def excerpts_of(call: Call) -> dict[str, str]:
-    """Return the start of each of the `listed_arguments`. Imports are skipped, because they tell little."""
+def invocation_of(call: Call) -> str:
+    """Return the name and the arguments of a tool call, as its row shows them."""
+    limit = _EXCERPT if len(_arguments(call)) == 1 else _IN_ROW
     excerpts: dict[str, str] = {}
     for name, text in listed_arguments(call).items():
-        lines = [line.strip() for line in text.split("\n") if line.strip()]
-        first = next((line for line in lines if not _IMPORT.match(line)), lines[0] if lines else "")
-        excerpts[name] = sentence(first if len(lines) == 1 else f"{first} …", _IN_ROW)
-    return excerpts
+        language = language_of(name, text, runs_code=call.runs_code)
+        excerpts[name] = sentence(_on_one_line(text, language), limit)
+    return words.call(call.name, call.start.value if call.start else None, excerpts)
 
 
-def excerpt_of_output(call: Call) -> str:
-    """Return the `output_of` a call if that is one line, and otherwise its length."""
-    lines = output_of(call).splitlines()
-    if len(lines) > 1:
-        return plural(len(lines), "line")
-    return sentence(lines[0], _IN_ROW) if lines else ""
+def _on_one_line(text: str, language: str | None) -> str:
+    """Join the lines of an argument. Code loses its comment lines and its leading imports, which tell little."""
+    lines = [line.strip() for line in text.split("\n") if line.strip()]
+    if language not in _COMMENTS:
+        return " ".join(lines)
+    code = "\n".join(line for line in lines if not line.startswith(_COMMENTS[language]))
+    code = _BREAK_AT_BRACKET.sub("", code)
+    code = _BREAK_IN_STATEMENT.sub(" ", code)
+    code = _IMPORTS.sub("", code)
+    return code.replace("\n", " " if language == "sql" else "; ") or " ".join(lines)
 
 
-def displayed_tables(call: Call) -> str:
+def returned_by(call: Call) -> str:
+    """Return the result of a call, as its row shows it; empty if the call has none."""
+    end = call.end
+    if end is None or end.kind != "returned":
+        return ""
+    if listed_arguments(call) and isinstance(end.value, str | None):
+        shown = _excerpt(_output(call))
+    elif isinstance(end.value, str) and "\n" in end.value.strip():
+        shown = _excerpt(end.value)
+    elif end.value is None:
+        shown = ""
+    else:
+        plain = values.simple(end.value)
+        shown = words.brief(end.value if isinstance(plain, str) else plain)
+    return f"{shown} {_displayed_tables(call)}".strip()
+
+
+def _excerpt(output: str) -> str:
+    """Return a short output whole, and a longer one as its number of lines and its start."""
+    lines = [" ".join(line.split()) for line in output.splitlines() if line.strip()]
+    shown = " ↵ ".join(line for line in lines if len(lines) == 1 or not _TABLE_RULE.fullmatch(line))
+    if len(shown) > _IN_ROW and len(lines) > 1:
+        shown = f"{words.plural(len(lines), 'line')}: {shown}"
+    return sentence(shown, _EXCERPT) if shown else ""
+
+
+def _displayed_tables(call: Call) -> str:
     """Describe the tables that a call has displayed, which its folded row hides: ``(table, 8 rows)``."""
     if call.end is None:
         return ""
@@ -95,6 +129,10 @@ def displayed_tables(call: Call) -> str:
 
 def output_of(call: Call) -> str:
     """Return what a call has printed, and the string that it has returned."""
+    return _lines(_output(call))
+
+
+def _output(call: Call) -> str:
     end = call.end
     if end is None:
         return ""
@@ -102,10 +140,10 @@ def output_of(call: Call) -> str:
     result = end.value if isinstance(end.value, str) else ""
     was_executed = (call.source is None or call.is_copied) and not end.resolution
     if call.runs_code and was_executed:
-        return _lines(printed)  # its result words the same output, and the changes, for the model
+        return printed  # its result words the same output, and the changes, for the model
     if printed in result:
-        return _lines(result)
-    return _lines(f"{printed}\n{result}")
+        return result
+    return f"{printed}\n{result}"
 
 
 def error_of(call: Call) -> str | None:
@@ -116,9 +154,12 @@ def error_of(call: Call) -> str | None:
     message = end.error.message.removeprefix(_printed(call)).replace(UNCHANGED, "").strip()
     if call.runs_code:
         message = _FOR_THE_MODEL.sub("", message)
-    if f"{end.error.type}:" not in message:  # a traceback ends with it
-        message = f"{end.error.type}: {message}"
-    return _lines(message)
+    return _lines(error_text(end.error.type, message))
+
+
+def error_text(kind: str, message: str) -> str:
+    """Return an error's message after its type, unless the message names the type, as a traceback does."""
+    return message if f"{kind}:" in message else f"{kind}: {message}"
 
 
 def remark_of(call: Call) -> str | None:

@@ -151,7 +151,9 @@ def read_a_long_answer(reader, notebook, thinking, shoot):
     thinking.released.set()
     reader.sees(".ab-state.ab-tone-ok", "finished")
     reader.sees(".ab-person", "Review the year.")
-    reader.sees(".ab-call", "sql(SELECT region, SUM(revenue) AS revenue …)")
+    reader.sees(
+        ".ab-call", "sql(SELECT region, SUM(revenue) AS revenue FROM sales GROUP BY region ORDER BY revenue DESC)"
+    )
     reader.sees(".ab-model", "thought")
     reader.sees(".ab-md-heading", "The year in review")
     expect(reader.card.locator(".ab-listing").locator("visible=true")).to_have_count(0)

@@ -22,7 +22,7 @@ from agentbook.models.plain_values import as_text
 from agentbook.views import model_activity, state, values, words
 from agentbook.views.chat.direct_call import DirectCall, direct_call
 from agentbook.views.highlighting import highlighted
-from agentbook.views.listings import arguments_html, listed_arguments
+from agentbook.views.listings import arguments_html, error_text, listed_arguments
 from agentbook.views.untrusted_text import prose, sentence, visible
 from agentbook.views.values import LIVE, SAVED, DisplayLimits, note, text
 from agentbook.views.words import plural
@@ -124,7 +124,7 @@ class Panel:
         if end is None or self.call.kind == "model":
             return shown
         if end.error is not None:
-            return shown + note("Result") + text(prose(f"{end.error.type}: {end.error.message}", _BRIEF.text))
+            return shown + note("Result") + text(prose(error_text(end.error.type, end.error.message), _BRIEF.text))
         return shown + note("Result") + values.fields(values.outline(end.value), _BRIEF)
 
     @cached_property
@@ -209,7 +209,7 @@ def _outcome(end: Event, limits: DisplayLimits) -> str:
         if limits is LIVE:  # in a saved notebook, a traceback would reveal the paths of this machine
             trace = _OWN_FRAME.sub("", error.traceback or "")
         short = without_library_frames(trace)
-        shown = text(prose(short or f"{error.type}: {error.message}", limits.text))
+        shown = text(prose(short or error_text(error.type, error.message), limits.text))
         if short != trace:
             shown += _folded("The whole traceback", text(prose(trace, limits.text)))
     elif end.of == "model" and isinstance(end.value, dict) and isinstance(end.value.get("tool_calls"), list):

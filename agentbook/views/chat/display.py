@@ -392,6 +392,8 @@ def _called(placed: PlacedEntry) -> str:
     entry = placed.entry
     is_listed_below = entry.listings and not placed.is_finished
     called = f'<bdi class="ab-gist">{breakable(entry.who if is_listed_below else entry.call or "")}</bdi>'
+    if entry.returned and not is_listed_below:
+        called += f' <bdi class="ab-gist ab-gives">→ {breakable(entry.returned)}</bdi>'
     if entry.did:
         called += f' <bdi class="ab-gist ab-did">{escape(entry.did)}</bdi>'
     if entry.declared == "unsafe":

@@ -40,7 +40,8 @@ class Entry:
         child: the id of a sub-agent's run.
         parent: the id of the sub-agent's row under which the entry is nested.
         past: whether the entry belongs to a failed attempt, which the model does not see in later attempts.
-        call: a call's name, arguments and result on one line.
+        call: a call's name and arguments on one line.
+        returned: its result on one line.
         error: a call's error, with the line of user code that raised it.
         asked: whether the entry is hidden, because it is settled, or because an `Ask`, another entry or the card's cell
             shows the same text.
@@ -74,6 +75,7 @@ class Entry:
     child: str | None = None
     past: bool = False
     call: str | None = None
+    returned: str = ""
     error: str | None = None
     asked: bool = False
     has_figures_below: bool = False

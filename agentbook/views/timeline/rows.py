@@ -32,7 +32,7 @@ from agentbook.history.positions import without_approval
 from agentbook.history.processes import Handover
 from agentbook.models.model import RECORDED
 from agentbook.views import model_activity, words
-from agentbook.views.listings import excerpts_of
+from agentbook.views.listings import invocation_of, returned_by
 from agentbook.views.run_head import AT_WORK, paused
 from agentbook.views.timeline.bars import Bar
 from agentbook.views.timeline.outline import Line
@@ -120,7 +120,7 @@ def _label(call: Call) -> str:
     arguments = call.start.value if call.start else None
     first = call.events[0]
     if call.child is not None:
-        return f"sub-agent {words.call(call.name, arguments, excerpts_of(call))}"
+        return f"sub-agent {invocation_of(call)}"
     match call.kind:
         case "model" if first.is_auxiliary:
             return f"request to {visible(call.name)}"
@@ -129,7 +129,7 @@ def _label(call: Call) -> str:
         case "model":
             return "model"
         case "tool":
-            return words.call(call.name, arguments, excerpts_of(call))
+            return invocation_of(call)
         case "input":
             return f"{visible(call.name).replace('_', '-')} {words.brief(first.value)}"
         case "question":
@@ -151,14 +151,14 @@ def _label(call: Call) -> str:
 
 def _result(call: Call) -> str:
     end = call.end
-    if end is None or end.kind != "returned" or end.value is None or call.kind in ("input", "question"):
+    if end is None or end.kind != "returned" or call.kind in ("input", "question"):
         return ""
     if call.kind == "model" and isinstance(end.value, dict):
         text = end.value.get("text")
         if isinstance(text, str):
             text = " ".join(text.split())
         return words.brief(text) if text else ""
-    return words.brief(end.value)
+    return returned_by(call)
 
 
 def _origin(call: Call, origin: Origin) -> Mark:

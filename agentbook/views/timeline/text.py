@@ -13,6 +13,8 @@ from agentbook.views.words import ORIGINS
 
 _WIDTH = 100
 _NARROWEST_CALL = 28
+_SHORTEST_CALL = 20
+"""The width below which a call leaves no room to its result."""
 _TIME_WIDTH = len("under 1 ms")
 
 
@@ -85,14 +87,16 @@ def _unsafe(row: Row) -> str:
 
 
 def _shortened_call(row: Row, width: int) -> str:
-    """Shorten the result first, then the arguments, and never the mark of an unsafe call."""
+    """Shorten the result and the arguments, but never the mark of an unsafe call."""
     label = "  " * row.depth + row.label
     if is_whole():  # the next line has the rest
         label = label.partition("(")[0].partition(' "')[0]
-    call = _clipped(label, width - len(_unsafe(row))) + _unsafe(row)
-    has_room = cell_len(call) + 8 < width and not is_whole()
-    if row.result and has_room:
-        return _clipped(f"{call} → {row.result}", width)
+    room = width - len(_unsafe(row))
+    result = f" → {row.result}" if row.result and not is_whole() else ""
+    for_result = min(cell_len(result), room // 2)
+    call = _clipped(label, max(room - for_result, min(room, _SHORTEST_CALL))) + _unsafe(row)
+    if cell_len(call) + min(cell_len(result), 9) <= width:
+        return _clipped(call + result, width)
     return call
 
 

@@ -102,7 +102,7 @@ async def test_the_card_of_a_halt_names_the_tool_resolves_it_and_says_how_to_go_
     assert ask.title == "refund may or may not have happened."
     assert run.timeline.head.check == "check whether refund went through"
     book.core.service.call(act, run, {"type": "resolve", "subject": ask.subject, "outcome": "happened", "text": "paid"})
-    assert run.chat.entries[-2].call == 'refund(42) → "paid"'
+    assert (run.chat.entries[-2].call, run.chat.entries[-2].returned) == ("refund(42)", '"paid"')
     assert run.chat.frame.state == "waiting · for its cell or script to run again"
 
 

@@ -37,7 +37,7 @@ def test_a_row_names_the_tables_that_its_code_has_displayed(book):
     cells = ("import pandas\ndf = pandas.DataFrame({'a': [1, 2]})\ndf", "print('ok')\ndf", "display(df)\ndf", "1")
     run = book.start(analyst(*cells, approve=False), "Go.")
     run.wait()
-    outcomes = [entry.call.partition(" → ")[2] for entry in run.chat.entries if entry.kind == "call"]
+    outcomes = [entry.returned for entry in run.chat.entries if entry.kind == "call"]
     assert outcomes == ["(table, 2 rows)", "ok (table, 2 rows)", "(2 tables)", "1"]
 
 
@@ -55,3 +55,5 @@ def test_a_folded_row_names_the_error_and_has_a_restart_below_it(book):
     assert failed.remark.startswith("Python was restarted before this call.")
     assert failed.remark.endswith("Also gone: rows.")
     assert '<span class="ab-raised">OSError: gone</span>' in render_html(run.chat)
+    for result in (failed.panel.live()[0].html, failed.panel.saved()[0].html, failed.panel.brief):
+        assert result.count("OSError:") == 1

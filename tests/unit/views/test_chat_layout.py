@@ -18,6 +18,7 @@ from agentbook.views.chat import display
 from agentbook.views.chat.exchanges import exchange_of, frame_below_cell
 from agentbook.views.chat.transcript import build
 from agentbook.views.run_facts import RunFacts
+from agentbook.views.timeline import run_timeline
 
 QUESTION = "Which month is the wettest?"
 FACTS = RunFacts(agent="analyst", input=QUESTION, title=QUESTION)
@@ -154,9 +155,31 @@ def test_code_and_tables_fold_when_their_exchange_has_finished_and_figures_stay(
 
     finished, figure, in_progress = (line for line in in_sight(chat) if "python" in line)
     assert ("160.6" in finished, figure) == (False, "(figure) 1.1 python")
-    assert finished.startswith("1.1 python(monthly = rain.mean() …)")
+    assert finished.startswith("1.1 python(monthly = rain.mean(); print(monthly))")
     assert "160.6" in in_progress
     assert re.search(r"(?s)print\(monthly\).*160\.6", page_of(chat).select_one(".ab-call > details").get_text())
+
+
+@pytest.mark.parametrize(
+    ("code", "output", "row"),
+    [
+        ("SELECT COUNT(*) AS n\n-- all\nFROM sales", "n\n---\n42", "run(SELECT COUNT(*) AS n FROM sales) → n ↵ 42"),
+        ("# Load\nfrom a import (\n b,\n c\n)\nm = (\n df\n .sum()\n)\nm", "1", "run(m = (df.sum()); m) → 1"),
+        ("import os; os.remove(a)\nif a:\n    b", None, "run(import os; os.remove(a); if a: b)"),
+        ("import os\n# nothing", "Nov   160.6\n" * 12, "run(import os) → 12 lines: Nov 160.6 ↵ Nov 160.6 ↵"),
+        ("# one\n# two", "<b>\x1b", "run(# one # two) → <b>\\x1b"),
+    ],
+)
+def test_a_folded_row_has_the_code_and_the_result_on_one_line_as_in_the_timeline(code, output, row):
+    story = Story()
+    turn(story, 0)
+    story.result(story.intent(1, "run", value={"code": code}), output)
+    story.commit()
+    records = answered(story).records
+
+    assert in_sight(build(records, FACTS))[2].startswith(f"1.1 {row}")
+    (call,) = (line for line in run_timeline.build(records).rows() if line.position == "1.1")
+    assert f"{call.label} → {call.result}".startswith(row)
 
 
 def test_the_pages_of_a_long_chat_have_every_row_once_and_whole_counted_lines():

@@ -322,7 +322,7 @@ def test_the_duration_of_a_call_does_not_change_where_its_text_is_clipped():
     assert table(0.1).replace("under 1 ms", "2 ms") == table(2)
 
 
-def test_an_argument_of_several_lines_shows_its_first_line():
+def test_a_long_call_leaves_room_for_its_result():
     story = claimed()
-    story.result(story.intent(1, "sql", value={"query": "SELECT month,\n  COUNT(*)\nFROM sales"}))
-    assert [row.label for row in build(story.records).rows()] == ["sql(SELECT month, …)"]
+    story.result(story.intent(1, "sql", value={"query": "SELECT month,\n" * 40}), "answer\n42")
+    assert re.search(r"sql\(SELECT month, SELECT.*… → answer ↵ 42", str(build(story.records)))
