@@ -260,7 +260,7 @@ export class Transcript {
     if (row && old?.className === row.className) row.open = old.open;
     if (hadFocus) row?.querySelector("summary").focus({ preventScroll: true });
     if (since) node.querySelector(".ab-how")?.append(counting(since));
-    const end = [...node.querySelectorAll(".ab-growing, .ab-growing :is(p, li, td, pre)")].at(-1);
+    const end = [...node.querySelectorAll(".ab-growing, .ab-growing :is(p, li, td, pre, .ab-words)")].at(-1);
     end?.append(make("span", { class: "ab-caret", "aria-hidden": "true" }, "▍"));
     this.placeDraft(held);
   }

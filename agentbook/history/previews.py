@@ -19,7 +19,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from agentbook.base import codec
 from agentbook.base.ids import call_position, is_own_reply
-from agentbook.durable.calls.call_previews import PreviewKind
+from agentbook.durable.calls.call_previews import PartialCalls, PreviewKind
 from agentbook.durable.journal.records import (
     FENCING,
     Commit,
@@ -33,6 +33,7 @@ from agentbook.durable.journal.records import (
     ToolResult,
 )
 from agentbook.durable.journal.redaction import Redactor
+from agentbook.history import partial_calls
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.refusals import PublishError
 
@@ -199,6 +200,7 @@ class _Stream:
         sent: the end of the text before that offset.
         is_due: whether the next batch has to look at this stream.
         repeats: whether the next chunk starts with `sent`.
+        calls: what a stream of the kind ``calls`` has in place of `unsent`. Its `at` is the offset of `sent`.
     """
 
     of: Preview
@@ -209,9 +211,13 @@ class _Stream:
     is_due: bool = False
     repeats: bool = False
     timer: asyncio.TimerHandle | None = None
+    calls: PartialCalls = ()
 
-    def add(self, text: str) -> None:
-        self.unsent += text
+    def add(self, content: str | PartialCalls) -> None:
+        if not isinstance(content, str):
+            self.calls = content
+            return
+        self.unsent += content
         if len(self.unsent) > 2 * _MAX_CHARS:
             self._truncate()
 
@@ -225,6 +231,8 @@ class _Stream:
 
     def take(self) -> Preview | None:
         """Take the text that is ready to send, holding back a suffix that could be the start of a secret."""
+        if self.calls:
+            return self._take_calls()
         self._truncate()
         end = len(self.unsent) - self.redactor.partial_match_length(self.unsent)
         new = self.unsent[:end]
@@ -235,6 +243,14 @@ class _Stream:
         self.sent = (self.sent + new)[-_REPEATED_CHARS:]
         self.is_due = self.repeats = False
         return chunk if chunk.text or chunk.kind == "request" else None
+
+    def _take_calls(self) -> Preview:
+        text = partial_calls.encode(self.calls, self.redactor)
+        if text != self.sent:
+            self.at += len(self.sent)
+            self.sent = text
+        self.is_due = False
+        return self.of.model_copy(update={"at": self.at, "text": text})
 
 
 class PreviewSender:
@@ -249,7 +265,7 @@ class PreviewSender:
         self._lock = threading.RLock()  # a finalizer or a log handler may print while it is held
         self._sending: asyncio.Task[None] | None = None
 
-    def write(self, of: Preview, text: str, redactor: Redactor) -> None:
+    def write(self, of: Preview, content: str | PartialCalls, redactor: Redactor) -> None:
         """Queue text for sending. Thread-safe, non-blocking, and never raises.
 
         Args:
@@ -261,7 +277,7 @@ class PreviewSender:
             stream = self._streams.get(key)
             if stream is None or (stream.of is not of and stream.of.request != of.request):
                 stream = self._streams[key] = _Stream(of, redactor)
-            stream.add(text)
+            stream.add(content)
             if stream.is_due:
                 return
             stream.is_due = True
@@ -283,7 +299,7 @@ class PreviewSender:
         if stream.of.kind == "text" or stream.timer is not None:
             self._start_sending()
         elif self._is_open(stream):
-            delay = MOMENT_SECONDS if stream.of.kind == "printed" else 0
+            delay = MOMENT_SECONDS if stream.of.kind in ("calls", "printed") else 0
             stream.timer = self._loop.call_later(delay, self._repeat, stream, _REPEAT_SECONDS[0])
 
     def _repeat(self, stream: _Stream, pause: float) -> None:

@@ -9,13 +9,13 @@ import json
 import re
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from itertools import groupby
 from typing import Any, NamedTuple
 
 from agentbook.adapters.any_library.formats import EVENT_STREAM, UNREADABLE, Json, ProviderTool, WireFormat
-from agentbook.adapters.api import failure_in, hide_servers
+from agentbook.adapters.api import StreamedCalls, failure_in, hide_servers
 
 Redact = Callable[[str], str]
 
@@ -60,6 +60,7 @@ class Piece(NamedTuple):
     text: str = ""
     reasoning: str = ""
     tool: ProviderTool | None = None
+    calls: Sequence[tuple[str, str]] = ()
 
 
 class EventReader:
@@ -88,6 +89,7 @@ class EventReader:
         self._released = 0
         self._is_ending = False
         self._has_call = False
+        self._calls = StreamedCalls()
 
     @property
     def held(self) -> bytes:
@@ -146,7 +148,11 @@ class EventReader:
         self.is_complete = self._format.is_last(event)
         text = self._format.text_piece(event)
         with suppress(*UNREADABLE):  # a preview must not fail a reply
-            return Piece(text, self._format.reasoning_piece(event), self._format.provider_tool(self.events))
+            deltas = self._format.call_pieces(event)
+            for delta in deltas:
+                self._calls.add(delta)
+            calls = [(call.name, call.arguments) for call in self._calls.calls] if deltas else []
+            return Piece(text, self._format.reasoning_piece(event), self._format.provider_tool(self.events), calls)
         return Piece(text)
 
 

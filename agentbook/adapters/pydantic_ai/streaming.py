@@ -96,11 +96,8 @@ class Tapped(WrapperModel):
         self, stream: StreamedResponse, calls: CallSeparator, meter: Meter, relay: _Relay | None
     ) -> Events:
         async for event in stream:
-            calls.note(event)
             preview_activity(event)
-            text = text_of(event)
-            if text:
-                self._session.stream(text)
+            self._session.stream(text_of(event), calls=calls.note(event))
             if relay is not None:
                 await relay.send(stream, event)
             yield event

@@ -10,7 +10,7 @@ from functools import partial
 from agentbook.agents.worker.turn_claim import TurnClaim
 from agentbook.agents.worker.turn_task import TurnTask
 from agentbook.base.ids import root_of
-from agentbook.durable.calls.call_previews import PreviewKind
+from agentbook.durable.calls.call_previews import PartialCalls, PreviewKind
 from agentbook.durable.journal.records import timestamp
 from agentbook.history.previews import MOMENT_SECONDS, Preview, PreviewSender, UnrecordedReply
 
@@ -58,14 +58,16 @@ class TurnPreviews:
             MOMENT_SECONDS, self.show, call, "request", "", since, context=Context()
         )
 
-    def show(self, call: int | str, kind: PreviewKind, text: str, since: datetime | None = None) -> None:
+    def show(
+        self, call: int | str, kind: PreviewKind, content: str | PartialCalls, since: datetime | None = None
+    ) -> None:
         sender = self._sender
         if sender is None:
             return
         streams = self._open.setdefault(call, {})
         if kind not in streams:
             streams[kind] = self._place(call, kind, since)
-        sender.write(streams[kind], text, self._claim.redactor.for_caller())
+        sender.write(streams[kind], content, self._claim.redactor.for_caller())
 
     def end(self, call: int | str) -> None:
         timer = self._unannounced.pop(call, None)

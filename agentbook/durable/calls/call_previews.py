@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import json
 import time
+from collections.abc import Sequence
 from typing import Literal, Protocol, Self, cast
 
 from agentbook.durable.calls.scopes import Scope
 
-PreviewKind = Literal["text", "request", "reasoning", "provider_tool", "printed"]
+PreviewKind = Literal["text", "request", "reasoning", "provider_tool", "calls", "printed"]
 """What a preview carries. Only ``text`` belongs to the answer.
 
 ``request`` has no text, and says that a model request is in flight. ``provider_tool`` has a line of JSON for each
-tool that the provider runs itself, with its ``name`` and the short values of its ``input``.
+tool that the provider runs itself, with its ``name`` and the short values of its ``input``. ``calls`` has the tool
+calls that the model is writing, and each of its chunks replaces the one before.
 """
+
+PartialCalls = Sequence[tuple[str, str]]
+"""All tool calls of a reply so far: the name of each, and the JSON of its arguments, which may be incomplete."""
 
 _SHORT = 300
 
@@ -25,7 +30,7 @@ class PreviewPort(Protocol):
         """Say that a model request is in flight, unless it ends within a moment."""
         ...
 
-    def show(self, call: int | str, kind: PreviewKind, text: str) -> None:
+    def show(self, call: int | str, kind: PreviewKind, content: str | PartialCalls) -> None:
         """Send a chunk. Thread-safe, non-blocking, and never raises."""
         ...
 
@@ -55,8 +60,8 @@ class RequestPreview(Scope):
         self._port = None  # a task that outlives the request keeps this scope
 
     @staticmethod
-    def show(reasoning: str = "", tool: tuple[str, object] | None = None) -> None:
-        """Show a chunk of reasoning, or the name and arguments of a provider's tool. Does nothing outside a request."""
+    def show(reasoning: str = "", tool: tuple[str, object] | None = None, calls: PartialCalls = ()) -> None:
+        """Show a chunk of reasoning, a provider's tool, or the reply's calls. Does nothing outside a request."""
         if reasoning:
             RequestPreview.note_reasoning()
         request = RequestPreview.innermost()
@@ -67,6 +72,8 @@ class RequestPreview(Scope):
             port.show(request._call, "reasoning", reasoning)
         if tool is not None:
             port.show(request._call, "provider_tool", _line_of(*tool))
+        if calls:
+            port.show(request._call, "calls", calls)
 
     @staticmethod
     def note_reasoning() -> None:

@@ -14,14 +14,17 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from html import escape
 
+from agentbook.base import codec
 from agentbook.base.ids import call_position, is_own_reply
 from agentbook.durable.calls.call_output import without_overwritten
 from agentbook.durable.calls.call_previews import PreviewKind
+from agentbook.history import partial_calls
 from agentbook.history.model_activity import Activity
 from agentbook.history.previews import Listener, Preview
 from agentbook.history.reply_formats import ProviderCall, Reasoning
 from agentbook.history.run_history import History
-from agentbook.views import markdown, model_activity, words
+from agentbook.models.messages import FINAL_ANSWER
+from agentbook.views import markdown, model_activity, values, words
 from agentbook.views.chat.types import Draft
 from agentbook.views.untrusted_text import prose, visible
 
@@ -35,7 +38,7 @@ _IN_SIGHT = 2_000
 
 _MOST_EARLY = 200
 
-_ORDER = ("request", "reasoning", "provider_tool", "text", "printed")
+_ORDER = ("request", "reasoning", "provider_tool", "text", "calls", "printed")
 
 _ONGOING = {"searched": "searching", "opened": "opening", "ran": "running", "called": "calling", "used": "using"}
 
@@ -49,6 +52,7 @@ class InFlight:
         name_in_row: the name that this row shows.
         below: the position of that row, or else of the row of the sub-agent that makes the call.
         doing: what a model does, such as ``thinking``, or what it did before its text started.
+        calls: the tool calls that a model is writing, which are not escaped.
     """
 
     id: str
@@ -60,6 +64,7 @@ class InFlight:
     doing: str = ""
     reasoning: str = ""
     text: str = ""
+    calls: tuple[partial_calls.CallPreview, ...] = ()
     printed: str = ""
 
 
@@ -75,6 +80,10 @@ class _Text:
     def add(self, chunk: Preview) -> bool:
         """Return whether the chunk has changed the text."""
         end = chunk.at + len(chunk.text)
+        if chunk.kind == "calls" and end > self.reached:
+            self.text = chunk.text
+            self.reached = end
+            return True
         if chunk.at < self.whole_from and end >= self.reached:  # a repetition has brought what was missed
             self.text = ""
             self.whole_from = self.reached = 0
@@ -192,6 +201,7 @@ class Drafts:
             doing=_doing(call) if is_model else "",
             reasoning=prose(call.text_of("reasoning").strip(), LONGEST),
             text=prose(call.text_of("text"), LONGEST),
+            calls=tuple(partial_calls.decode(call.text_of("calls"))),
             printed=prose(call.text_of("printed").replace("\r\n", "\n").rstrip("\r"), LONGEST),
         )
 
@@ -206,7 +216,7 @@ def _doing(call: _Call) -> str:
         return f"{_ONGOING.get(verb, verb)} {rest}".strip()
     if "reasoning" not in kinds:
         return tool
-    return words.joined(model_activity.thought(None if tool else _ms_until_text(call)), tool)
+    return words.joined(model_activity.thought(None if tool else _ms_until_reply(call)), tool)
 
 
 def _provider_tool(lines: str) -> str:
@@ -218,12 +228,13 @@ def _provider_tool(lines: str) -> str:
     return ""
 
 
-def _ms_until_text(call: _Call) -> float | None:
+def _ms_until_reply(call: _Call) -> float | None:
     try:
         starts = {kind: datetime.fromisoformat(stream.of.since) for kind, stream in call.streams.items()}
     except ValueError:
         return None
-    return (starts["text"] - min(starts.values())).total_seconds() * 1000
+    reply = min(start for kind, start in starts.items() if kind in ("text", "calls"))
+    return (reply - min(starts.values())).total_seconds() * 1000
 
 
 def render_draft(call: InFlight) -> Draft:
@@ -235,9 +246,26 @@ def render_draft(call: InFlight) -> Draft:
     if call.text:
         text = f'<div class="ab-md ab-growing">{markdown.render(call.text)}</div>'
         shown += f'<div class="ab-entry ab-agent ab-draft">{text}</div>'
+    shown += "".join(_html_partial_call(name, arguments) for name, arguments in call.calls)
     is_nested = call.name and call.below
     kind = ' class="ab-inside"' if is_nested else ""
     return Draft(call.id, f"<div{kind}>{shown}</div>", call.since, call.below)
+
+
+def _html_partial_call(name: str, arguments: dict[str, str]) -> str:
+    """Render a call that the model is writing. It has no position yet, and a typed answer has no row."""
+    if len(arguments) == 1:
+        ((label, text),) = arguments.items()
+        fields = values.fields(text, values.MESSAGE, name=label) if text else ""
+    else:
+        fields = values.fields(codec.encode(arguments), values.MESSAGE) if arguments else ""
+    if name == FINAL_ANSWER:
+        return f'<div class="ab-entry ab-agent ab-draft ab-growing">{fields}</div>'
+    row = (
+        f'<bdi class="ab-position"></bdi> <span class="ab-called"><bdi class="ab-gist">{escape(visible(name))}</bdi>'
+        '</span> <span class="ab-how ab-quiet">being written</span>'
+    )
+    return f'<div class="ab-called-row">{row}</div><div class="ab-inline ab-newest ab-growing">{fields}</div>'
 
 
 def _html_row(call: InFlight) -> str:
@@ -251,7 +279,7 @@ def _html_row(call: InFlight) -> str:
     )
     if not call.reasoning:
         return f'<div class="ab-called-row">{row}</div>'
-    if call.text:
+    if call.text or call.calls:
         lead = model_activity.render(Activity((Reasoning(call.reasoning),)))
         return f'<details><summary class="ab-called-row">{row}</summary><div class="ab-lead">{lead}</div></details>'
     thought = f'<div class="ab-thought ab-growing">{escape(call.reasoning[-_IN_SIGHT:])}</div>'

@@ -10,7 +10,7 @@ import openai
 import pydantic_ai
 import pytest
 from google import genai
-from providers.script import Answer, Held, Search
+from providers.script import Answer, Call, Held, Search
 from rich.console import Console
 from support.deadlines import DEADLINE
 from support.processes import wait_until
@@ -20,6 +20,7 @@ from agentbook import Agent, ScriptedModel, ToolCall, python_tool, sub_agent, to
 from agentbook.book.live.call_log import showing_calls
 from agentbook.book.live.presenters import RunViews
 from agentbook.durable.calls.call_output import CallOutput
+from agentbook.durable.calls.call_previews import RequestPreview
 
 THOUGHT = "The table covers four years, so I divide by four."
 SEARCH = Search("Seattle rainfall", {"https://example.org/normals": "Climate normals"})
@@ -175,6 +176,54 @@ def test_reasoning_and_searches_are_shown_before_the_answer(book, provider, who,
         asking.result(DEADLINE)
     sees(chat)
     assert [call.position for call in book.get("rain").calls() if call.kind == "model"] == ["1.0"]
+
+
+@pytest.mark.parametrize(
+    "who",
+    [
+        "Agent openai-chat:gpt-6.1-sol",
+        "Agent openai-responses:gpt-6.1-sol",
+        "Agent anthropic:claude-sonnet-5-5",
+        "pydantic_ai anthropic:claude-sonnet-5-5",
+        responses,
+        messages,
+        chat_completions,
+    ],
+)
+def test_the_calls_of_a_reply_are_shown_while_they_are_written(book, provider, who):
+    calls = (Call("python", {"code": "a = 1\nb"}), Call("sql", {"query": "DROP"}))
+    held = Held(Answer(thinking=THOUGHT, calls=calls), "DROP")
+    provider.say(held, held.answer, Answer("November."))
+    with ThreadPoolExecutor() as threads:
+        asking = threads.submit(ask, book, who)
+        try:
+            wait_until(lambda: held.reached.is_set() or asking.done())
+            assert not asking.done(), asking.result()
+            chat = chat_of(book, "rain")
+            sees(chat, {"calls": (("python", {"code": "a = 1\nb"}), ("sql", {})), "reasoning": THOUGHT})
+            assert chat.in_flight[0].doing.startswith("thought")
+        finally:
+            held.released.set()
+        asking.result(DEADLINE)
+    sees(chat)
+
+
+def test_a_chat_that_opens_late_sees_the_end_of_a_long_argument_without_secrets(book, gate):
+    book.core.redactor.add("sk-12345678", "KEY")
+    written = '{"code": "' + "x = 1\\n" * 8_000 + "sk-12345678 sk-1234"
+
+    async def model(request):
+        for end in range(0, len(written) + 5, 5):
+            RequestPreview.show(calls=[("python", written[:end])])
+        await asyncio.to_thread(gate.wait, DEADLINE)
+        return "November."
+
+    run = book.start(Agent("analyst", model=model), "Which month?")
+    end = ("x = 1\n" * 8_000 + "«redacted: KEY» ")[-1_500:]
+    for _ in ("first", "late"):
+        sees(chat_of(book, run.id), {"calls": (("python", {"code": f"…{end}"}),)})
+    gate.set()
+    run.wait()
 
 
 @pytest.mark.anyio

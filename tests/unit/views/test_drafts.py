@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import json
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.views_stories import Story
 
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.history import partial_calls
 from agentbook.history.previews import Preview
 from agentbook.history.run_history import History
 from agentbook.views.chat.display import drafted
@@ -99,6 +104,40 @@ def test_streamed_text_of_every_kind_is_no_markup() -> None:
         html = render_draft(drafts.shown()[-1]).text
         assert "&lt;img" in html
         assert "<img" not in html
+
+
+def writing(name: str, arguments: str, at: int = 0) -> Preview:
+    redactor = Redactor()
+    redactor.add('QZ"é/12345', "KEY")
+    return piece(partial_calls.encode([(name, arguments)], redactor), at).model_copy(update={"kind": "calls"})
+
+
+def html_of(*chunks: Preview) -> str:
+    drafts = drafts_of(claimed())
+    for chunk in chunks:
+        drafts.receive(chunk)
+    return render_draft(*drafts.shown()).text
+
+
+def test_the_newest_preview_of_a_call_is_a_listing_that_is_being_written() -> None:
+    html = html_of(writing("python", '{"code": "a\\nb\\nc\\u00', 99), writing("python", '{"code": "a'))
+    assert "being written" in html
+    assert '<pre class="ab-listing" tabindex="0">a\nb\nc</pre>' in html
+
+
+def test_a_typed_answer_that_is_being_written_shows_its_text_without_a_row() -> None:
+    html = html_of(writing("final_answer", '{"mm": 160.6, "notes": [{"text": "It is Nov'))
+    assert ("160.6" in html, "text: It is Nov" in html, "final_answer" in html) == (True, True, False)
+
+
+@pytest.mark.parametrize("arguments", ['{"a": "@"}', '{"$type": "@", "@": ["@", {"@": "@"}]}', "no JSON: @", '["@"]'])
+def test_no_start_of_a_call_shows_markup_or_a_part_of_a_secret(arguments: str) -> None:
+    written = arguments.replace("@", json.dumps('<img> QZ"é/12345')[1:-1])
+    for end in range(len(written) + 1):
+        html = html_of(writing("<img>", written[:end]))
+        assert "<img" not in html
+        assert "Q" not in html
+    assert "&lt;img&gt; «redacted: KEY»" in html
 
 
 def test_draft_is_dropped_when_its_response_is_recorded() -> None:
