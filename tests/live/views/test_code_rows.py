@@ -57,3 +57,4 @@ def test_a_folded_row_names_the_error_and_has_a_restart_below_it(book):
     assert '<span class="ab-raised">OSError: gone</span>' in render_html(run.chat)
     for result in (failed.panel.live()[0].html, failed.panel.saved()[0].html, failed.panel.brief):
         assert result.count("OSError:") == 1
+    assert "failed · OSError: gone\n" in str(run.timeline)
