@@ -475,10 +475,11 @@ class _Secret:
 
     def partial_match_length(self, text: str) -> int:
         first = max(0, len(text) - 12 * len(self._secret))
+        initials = {way[0] for spelling in self._spellings for way in spelling[0]}
         starts = (
             at
             for at in range(first, len(text))
-            if any(_ends_within(text, at, spelling) for spelling in self._spellings)
+            if text[at] in initials and any(_ends_within(text, at, spelling) for spelling in self._spellings)
         )
         return len(text) - next(starts, len(text))
 
