@@ -1,6 +1,7 @@
 // The card of a batch or an evaluation. `agentbook/notebook/batch_widget.py` describes the messages.
 
 import { inert, make } from "./dom.js";
+import { Footer } from "./footer.js";
 import { GraphTab } from "./graph.js";
 import { Channel, RunTable } from "./run_table.js";
 import { keep, keptFor, rendering } from "./shell.js";
@@ -30,7 +31,9 @@ class BatchCard {
     tabs.select("table");
     const top = make("div", { class: "ab-top" }, this.head, this.tries, tabs.root);
     this.root = make("div", { class: "agentbook-run ab-batch", role: "group" });
-    this.root.append(top, this.progress, this.tablePane, this.graphPane);
+    const footer = new Footer(model, (message, done) => this.channel.send(message, (reply) => done(reply.message, reply)));
+    footer.root.hidden = footer.button.hidden;
+    this.root.append(top, this.progress, this.tablePane, this.graphPane, footer.root);
     el.append(this.root);
 
     keptFor(model).forEach((message) => this.receive(message));

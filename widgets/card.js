@@ -8,6 +8,7 @@ import { Transcript } from "./chat_entries.js";
 import { Drawer } from "./chat_panel.js";
 import { Tries } from "./chat_tries.js";
 import { bdi, confirming, copyButton, counting, make, viewName } from "./dom.js";
+import { Footer } from "./footer.js";
 import { GraphTab } from "./graph.js";
 import { keep, keptFor, rendering } from "./shell.js";
 import { Tabs } from "./tabs.js";
@@ -71,12 +72,11 @@ export class Card {
     this.queue = new Queue(send);
     this.log = new Transcript(send, this.queue.root, this.asks.root);
     this.box = new Box(send, this.stop, () => this.log.toEnd());
-    this.summary = make("span");
     this.runId = make("bdi", { class: "ab-id" });
     const copy = copyButton("the run's id", () => this.run);
     const identity = make("span", {}, this.runId, " ", copy);
-    const foot = make("div", { class: "ab-bar ab-foot" }, this.summary, identity, this.cancel);
-    return [this.log.root, this.tries.effects, this.box.root, foot];
+    this.footer = new Footer(this.model, send, [identity, this.cancel]);
+    return [this.log.root, this.tries.effects, this.box.root, this.footer.root];
   }
 
   /** @param {string} name */
@@ -302,7 +302,7 @@ export class Card {
     this.box.offerStop(frame.stop);
     this.cancel.hidden = !frame.cancel;
     this.tries.show(frame, before);
-    this.summary.textContent = frame.summary;
+    this.footer.totals.textContent = frame.summary;
     if (frame.is_finished && wasWorking) this.log.keepAnswerInSight();
     this.fit();
   }

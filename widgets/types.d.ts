@@ -103,6 +103,7 @@ declare namespace ab {
     field: FormField | null;
     refusal: string;
     text: string;
+    name: string;
     model: string;
     report?: string;
     note?: string;

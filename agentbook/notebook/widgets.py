@@ -61,7 +61,7 @@ from agentbook.durable.journal.records import timestamp
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.notebook.widget_assets import WidgetAssets, shared_assets
-from agentbook.views import messages, words
+from agentbook.views import card_file, messages, words
 from agentbook.views.card import Found, Frame, TabName, for_execution
 from agentbook.views.chat import display as chat_display
 from agentbook.views.chat.exchanges import exchange_of, frame_below_cell
@@ -563,6 +563,9 @@ class CardWidget(LiveWidget):
         elif kind == "compare":
             comparison = await compare_with_other(run, self._frame(), self._card.message)
             reply["comparison"] = comparison._repr_html_()
+        elif kind == "export":
+            page = await asyncio.to_thread(lambda: card_file.render(run._read_only_card()))
+            reply |= {"name": f"{first_try(run.id)}.html", "text": page.decode()}
         elif kind in ("edit", "fork"):
             reply = await edit_or_fork(run, message)
             if "run" in reply:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from agentbook.base import system
-from agentbook.base.errors import JournalUnavailable
+from agentbook.base.errors import JournalUnavailable, UsageError
 from agentbook.book import Book
 from agentbook.book.live.book_follower import LiveRuns
 from agentbook.book.live.followers import LiveChat, LiveRun, LiveTimeline
@@ -137,6 +137,8 @@ class CardPresenter:
             self._send(await asyncio.to_thread(chat_display.earlier, chat, before, request))
         elif message.get("type") == "panel":
             self._send(await asyncio.to_thread(self._panel, str(message.get("position")), request))
+        else:
+            raise UsageError(f"Invalid message type {message.get('type')!r:.40}. Reload the page.")
 
     def close(self) -> None:
         self._chat.forget(id(self))

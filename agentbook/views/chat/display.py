@@ -18,6 +18,7 @@ snapshot of another run: ``show_try`` with the ``run`` of a try, ``show_newest``
 
 The reply to ``compare`` has the ``comparison`` with the previous try or a fork's original, as HTML. The reply to
 ``edit`` has the ``field`` of an entry's value, and the reply to ``fork`` has the fork's ``run``, which the card shows.
+The reply to ``export``, which only a notebook accepts, has the ``name`` and the ``text`` of the run's page.
 
 Every view also receives an initial snapshot without an id, and idempotent updates:
 

@@ -1,0 +1,53 @@
+// The footer of a card: its totals and one menu. The menu opens inside the footer, so a short card cannot clip it.
+
+import { make } from "./dom.js";
+
+const DOWNLOAD_TIME = 60_000; // milliseconds for which the browser can read an exported page
+
+const BEFORE_SENDING =
+  "Read it before you send it. Secrets are redacted, but instructions, messages, results, tracebacks and host names are not.";
+
+export class Footer {
+  // `items` precede "Export…" in the menu. Only a notebook's model has `may`, and only a kernel renders pages.
+  /** @param {ab.Model<ab.Message>} model @param {ab.Send} send @param {HTMLElement[]} items */
+  constructor(model, send, items = []) {
+    this.send = send;
+    this.totals = make("span");
+    this.notice = make("div", { role: "status" });
+    this.export = make("button", { type: "button", class: "ab-export", onclick: () => this.download() }, "Export…");
+    const offered = model.get?.("may")?.includes("run") ? [...items, this.export] : items;
+    this.menu = make("div", { class: "ab-menu", role: "group", "aria-label": "Menu" }, ...offered);
+    this.button = make("button", { type: "button", hidden: offered.length === 0, onclick: () => this.show(this.menu.hidden) }, "Menu");
+    this.root = make("div", { class: "ab-bar ab-foot" }, this.totals, this.button, this.menu, this.notice);
+    this.root.addEventListener("keydown", (event) => {
+      if (event.key !== "Escape") return;
+      this.show(false);
+      this.button.focus();
+    });
+    this.show(false);
+  }
+
+  /** @param {boolean} isOpen */
+  show(isOpen) {
+    this.button.setAttribute("aria-expanded", String(isOpen));
+    this.menu.hidden = !isOpen;
+    this.notice.textContent = "";
+    if (isOpen) this.menu.scrollIntoView?.({ block: "nearest" });
+  }
+
+  download() {
+    if (this.export.ariaDisabled === "true") return;
+    this.export.ariaDisabled = "true"; // `disabled` would take the keyboard's focus away
+    this.notice.className = "";
+    this.notice.textContent = "⋯ Exporting. A running cell may delay it.";
+    this.send({ type: "export" }, (error, reply) => {
+      this.export.ariaDisabled = "false";
+      this.notice.className = error ? "ab-bad" : "";
+      this.notice.textContent = error ? `✗ ${error}` : `Your browser downloads ${reply.name}. ${BEFORE_SENDING}`;
+      if (error) return;
+      const href = URL.createObjectURL(new Blob([reply.text], { type: "application/octet-stream" }));
+      make("a", { href, download: reply.name }).click();
+      window.setTimeout(() => URL.revokeObjectURL(href), DOWNLOAD_TIME);
+    });
+  }
+}
