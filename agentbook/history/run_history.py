@@ -134,7 +134,8 @@ class History:
         revised: the events whose `is_rolled_back` or `retry` a later record has changed, in order. The list only grows.
     """
 
-    def __init__(self, records: Iterable[Record] = ()) -> None:
+    def __init__(self, records: Iterable[Record] = (), *, is_exported: bool = False) -> None:
+        self._is_exported = is_exported
         self.records: dict[int, Record] = {}
         self.events: list[Event] = []
         self.calls: list[Call] = []
@@ -365,6 +366,7 @@ class History:
                 kind,
                 record.run,
                 key,
+                is_exported=self._is_exported,
                 _requests=self._requests,
                 _origins_of=self._log.origins,
                 _worked_ms=self._tally.worked_ms,

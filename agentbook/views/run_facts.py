@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from pydantic import JsonValue
 
+from agentbook.base.ids import first_try, try_number
 from agentbook.durable.journal.records import Redactions
 from agentbook.durable.runs.snapshots import Fork, RunSnapshot, Status, StepSnapshot
 
@@ -34,6 +35,7 @@ class RunFacts:
         finished: whether the run is completed. A message reopens a finished `conversation`.
         replaced: whether the run is a try that the next one has ended.
         taken_by: the other notebooks that the user has handed the run to, by the digest of their code.
+        is_exported: whether the run is shown to a reader who does not have its other tries.
     """
 
     run: str = ""
@@ -56,6 +58,12 @@ class RunFacts:
     replaced: bool = False
     taken_by: Mapping[str, str] = field(default_factory=dict[str, str])
     redacted: Redactions = field(default_factory=Redactions)
+    is_exported: bool = False
+
+    def exported(self) -> RunFacts:
+        """Return the facts for an export. A try without a title is named by its id without the try's number."""
+        name = first_try(self.run) if try_number(self.run) > 1 else ""
+        return replace(self, title=self.title or name, is_exported=True)
 
 
 def facts_of(run: RunSnapshot) -> RunFacts:

@@ -170,9 +170,17 @@ class Readable(LiveDisplay, ABC):
         return views.transcript.build(*self._to_show(), inputs, asks, self._timeline_to_show)
 
     def _read_only_card(self) -> ReadOnlyCard:
+        def timeline_of(run: str) -> Timeline | None:
+            child = self._child(run)
+            return child and child._exported_timeline()
+
         inputs, asks = self._beside()
-        timeline = views.run_timeline.build(*self._to_show()).adopt(self._timeline_to_show)
+        timeline = self._exported_timeline().adopt(timeline_of)
         return views.read_only_card.ReadOnlyCard(timeline, inputs, asks)
+
+    def _exported_timeline(self) -> Timeline:
+        records, facts = self._to_show()
+        return views.run_timeline.build(records, facts.exported())
 
     def _timeline_to_show(self, run: str) -> Timeline | None:
         child = self._child(run)
@@ -191,12 +199,13 @@ class Readable(LiveDisplay, ABC):
 
         def history_of(run: str) -> History | None:
             child = self._child(run)
-            if child is None:
-                return None
-            records, _ = child._to_show()
-            return History(records)
+            return child and child._history()
 
-        return views.call_list.CallList(self.id, call_tree(History(self._to_show()[0]), history_of))
+        return views.call_list.CallList(self.id, call_tree(self._history(), history_of))
+
+    def _history(self) -> History:
+        records, facts = self._to_show()
+        return History(records, is_exported=facts.is_exported)
 
     @property
     def state(self) -> RecordedState:
@@ -403,7 +412,7 @@ class LoadedRun(Readable):
         return self.below.get(run)
 
     def _facts(self, records: list[Record]) -> RunFacts:
-        return views.run_facts.facts_of(self.snapshot)
+        return views.run_facts.facts_of(self.snapshot).exported()
 
 
 def load(path: str | Path) -> LoadedRun:

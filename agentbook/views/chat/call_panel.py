@@ -218,6 +218,9 @@ def _outcome(end: Event, limits: DisplayLimits) -> str:
     else:
         shown = values.render(end.value, limits)
     source = words.source(end.call)
+    if end.call and end.call.is_exported and end.call.origin == "from an earlier try":
+        run, _, position = visible(end.call.source or "", 600).partition("#")
+        source = f"reused from call {position} of the earlier run {run}"
     if source:
         shown = note(f"Not run: {source}") + shown
     displayed = "".join(values.render(value, limits) for value in end.shown)

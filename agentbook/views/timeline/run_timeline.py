@@ -91,7 +91,8 @@ Child = Callable[[str], Timeline | None]
 
 def build(records: Sequence[Record], facts: RunFacts | None = None) -> Timeline:
     """Return the timeline of a whole journal, without its sub-agents."""
-    return TimelineBuilder(History(records)).build(facts or RunFacts())
+    facts = facts or RunFacts()
+    return TimelineBuilder(History(records, is_exported=facts.is_exported)).build(facts)
 
 
 class TimelineBuilder:
