@@ -3,7 +3,7 @@
 
 Each change sends the whole card (`BatchCard.to_message`), unasked: a request would wait behind the cell that calls
 `Book.map`. A view sends ``snapshot``, ``more``, ``find`` with a ``text``, ``open`` with a ``run``, ``try`` with a
-``number``, and ``graph``. The saved copy always shows the newest try.
+``number``, ``graph`` and ``export``. The saved copy always shows the newest try.
 """
 
 from __future__ import annotations
@@ -12,9 +12,11 @@ import asyncio
 import threading
 from collections.abc import Callable, Mapping
 
+from agentbook.base.errors import UsageError
 from agentbook.book import Book
 from agentbook.book.batches.batch import Batch, Results
 from agentbook.book.batches.card import BatchCard
+from agentbook.book.batches.page import render_page
 from agentbook.book.batches.rows import read_earlier_try
 from agentbook.book.run import timelines_of
 from agentbook.notebook.widgets import RunTableWidget
@@ -76,6 +78,10 @@ class BatchWidget(RunTableWidget):
             case "open":
                 await self._open(message)
                 return
+            case "export":
+                page = await asyncio.to_thread(self._export)
+                self.send({"type": "done", "id": message.get("id"), "name": f"{self._card.title}.html", "text": page})
+                return
             case "graph":
                 drawn = await asyncio.to_thread(self._draw)
                 self.send({**drawn, "id": message.get("id")})
@@ -98,6 +104,12 @@ class BatchWidget(RunTableWidget):
         else:
             self._shown = batch
         self._limit = _FIRST_ROWS
+
+    def _export(self) -> str:
+        shown = self._shown
+        if not shown.tally.is_over:
+            raise UsageError("The batch is still running. Export it when it has ended.")
+        return render_page(self._book, shown.rows, is_evaluation=shown.is_evaluation).decode()
 
     def _draw(self) -> dict[str, object]:
         shown = self._shown

@@ -35,7 +35,6 @@ _AROUND_TAKEOVER = 5  # records on each side
 # Where a reply's JSON is cut. This affects only the file's size.
 _CUT = re.compile(r'</tr>|<div class=\\"ab-message|<img |;base64,[\w+/=]+')
 
-# The run's text is in base64, where it cannot end its element. Only the title is not.
 _PAGE = """<!doctype html>
 <html lang="en">
 <head>
@@ -50,28 +49,37 @@ _PAGE = """<!doctype html>
 <style>{style}</style>
 </head>
 <body>
-<main>Loading the run… If this text stays, download the whole file, and open it in a browser with JavaScript.</main>
-<script type="application/octet-stream" id="replies">{replies}</script>
-<script type="module">{script}</script>
+{body}
 </body>
 </html>
 """
+# The run's text is in base64, where it cannot end its element. Only the title is not.
+_CARD = """\
+<main>Loading the run… If this text stays, download the whole file, and open it in a browser with JavaScript.</main>
+<script type="application/octet-stream" id="replies">{replies}</script>
+<script type="module">{script}</script>"""
 _POLICY = (
-    "default-src 'none'; script-src 'sha256-{}'; style-src 'unsafe-inline'; img-src data:; "
-    "base-uri 'none'; form-action 'none'"
+    "default-src 'none'; script-src '{}'; style-src 'unsafe-inline'; img-src data:; base-uri 'none'; form-action 'none'"
 )
 
 
 def render(card: ReadOnlyCard) -> bytes:
     """Return the content of the file."""
     script = module("card_file.js")
+    digest = b64encode(sha256(script.encode()).digest()).decode()
     page = _PAGE.format(
-        policy=_POLICY.format(b64encode(sha256(script.encode()).digest()).decode()),
+        policy=_POLICY.format(f"sha256-{digest}"),
         title=escape(words.joined(card.chat.frame.title, card.chat.frame.agent)),
         style=stylesheet(*VIEW_SHEETS) + "".join(map(module, [*WIDGET_SHEETS, "card_file.css"])),
-        replies=_packed(_replies(card)),
-        script=script,
+        body=_CARD.format(replies=_packed(_replies(card)), script=script),
     )
+    return page.encode()
+
+
+def render_static(title: str, html: str) -> bytes:
+    """Return the content of a file that shows a static view, and may run no script."""
+    style = module("card_file.css")
+    page = _PAGE.format(policy=_POLICY.format("none"), title=escape(title), style=style, body=f"<main>{html}</main>")
     return page.encode()
 
 

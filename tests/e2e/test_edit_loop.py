@@ -245,6 +245,8 @@ for number in range(12):
     halted = page.chat("Read the log.")
     expect(halted.locator(".ab-ask")).to_contain_text("longer than the context")
     assert page.violations(halted) == []
+    press(halted, "Menu")
+    assert page.violations(halted) == []
     press(halted, "Cancel run")
     press(halted, "Cancel run permanently?")
     expect(halted.locator(".ab-top")).to_contain_text("cancelled")

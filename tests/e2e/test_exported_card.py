@@ -157,7 +157,8 @@ def test_a_waiting_run_shows_its_question_and_no_control_that_needs_a_book(book,
     for text in ("May refund run?", "Hurry.", "exported before it finished", "Response"):
         expect(page.locator(".ab-card")).to_contain_text(text)
     shoot(page, "file-waiting")
-    assert page.get_by_role("button").all_inner_texts() == ["Copy"]
+    page.get_by_role("button", name="Menu").click()
+    assert page.get_by_role("button").all_inner_texts() == ["Menu", "Copy"]
     assert page.get_by_role("textbox").count() == 0
     page = open_file(tmp_path / "r.html", "#timeline-2")
     expect(page.locator(".ab-slider")).to_contain_text("record 2 of")

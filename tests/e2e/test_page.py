@@ -144,6 +144,8 @@ def test_a_run_is_started_steered_answered_and_stopped_across_a_killed_server(ne
             look(page, "asking")
             enter(page, "Your answer", "Ada")
             shows(page, "I paid back 590 cents (and hurry) and write to Ada")
+            button(page, "Menu").click()
+            expect(button(page, "Export…")).to_have_count(0)
             button(page, "Cancel run").click()
             assert book.get(page.url.rpartition("/")[2]).status == "running"
             button(page, "Cancel run permanently?").click()

@@ -13,7 +13,7 @@ import reprlib
 import sys
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import date
 from decimal import Decimal
 from enum import Enum
@@ -296,6 +296,19 @@ class BatchCard:
             "text/plain": "\n".join(filter(None, lines)),
         }
 
+    def sorted_rows(self) -> list[BatchRow]:
+        return self._rows(self._layout())
+
+    def to_page(self, chats: Mapping[str, str], note: str) -> str:
+        """Return the static card with the rows whose runs have `chats`. Each opens to that HTML."""
+        found = self.sorted_rows()
+        rows = [row for row in found if row.run in chats]
+        top = f'<div class="ab-top">{self._head("")}</div>'
+        table = self._table(rows, self._layout(), chats)
+        bottom = _bar(joined(self._omitted(len(found) - len(rows)), escape(note)))
+        html = figure(self.title, top + self._summary() + table + bottom, "chat")
+        return f"<style>{module('run_table.css')}</style>{html}"
+
     def _omitted(self, number: int) -> str:
         return "… and " + plural(number, f"more {self._noun}") if number > 0 else ""
 
@@ -485,7 +498,7 @@ class BatchCard:
             return "now passes" if now == _PASSED else "now fails"
         return f"{now.word} (was {before.word})"
 
-    def _table(self, rows: Sequence[BatchRow], layout: _Layout) -> str:
+    def _table(self, rows: Sequence[BatchRow], layout: _Layout, chats: Mapping[str, str] | None = None) -> str:
         if not rows:
             return ""
         columns = list(map(escape, self._columns(layout)))
@@ -496,6 +509,8 @@ class BatchCard:
             labeled = zip(columns[1:], self._cells(row, layout), strict=True)
             cells = "".join(f'<td data-name="{column}">{cell.to_html()}</td>' for column, cell in labeled)
             body += f'<tr class="ab-line"><th scope="row"><details>{name}</details></th>{cells}</tr>'
+            if chats:
+                body += f'<tr class="ab-below"><td colspan="{len(columns)}">{chats[row.run]}</td></tr>'
         return f'<div class="ab-runs"><table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>'
 
 

@@ -90,6 +90,18 @@ def kind_of(value: object) -> str | None:
     return None
 
 
+def rows_of(batch: object) -> list[BatchRow]:
+    """Return the rows of a table or a report. Raises `UsageError` for any other value."""
+    kind = kind_of(batch)
+    if kind is None:
+        raise UsageError(
+            f"Invalid results of type {type(batch).__name__}: expected a table from book.map() or a report from "
+            "book.evaluate(). For a run, use run.export()."
+        )
+    read = _rows_of_report if kind == "report" else _rows_of_table
+    return [row for _, _, row in read(batch)]
+
+
 def compare_batches(batches: Sequence[Any]) -> BatchComparison:
     """Compare the second of two tables or reports with the first. Raises as `compare`."""
     kinds = [kind_of(batch) or type(batch).__name__ for batch in batches]
@@ -137,7 +149,7 @@ def _rows_of_table(table: Any) -> Iterator[tuple[object, object, BatchRow]]:
     missing = [name for name in _COLUMNS if name not in table.columns]
     if missing:
         raise UsageError(
-            f"Cannot compare a DataFrame without the columns {', '.join(missing)}. Pass it as book.map() returned it; "
+            f"Cannot read a DataFrame without the columns {', '.join(missing)}. Pass it as book.map() returned it; "
             "you may filter its rows."
         )
     repetitions = table["repetition"] if "repetition" in table.columns else [1] * len(table)

@@ -135,7 +135,7 @@ def render_html(chat: Chat, tabs: Mapping[str, str] | None = None, *, has_cell: 
     """
     frame = chat.frame
     shown = _html_top(frame) + _html_news(frame, advises_rerun=has_cell and tabs is not None)
-    sections = {"chat": _html_conversation(chat), **(tabs or {})}
+    sections = {"chat": conversation_html(chat), **(tabs or {})}
     for name, content in sections.items():
         if name == "chat" == frame.tab:
             shown += content
@@ -178,14 +178,15 @@ def _html_news(frame: Frame, *, advises_rerun: bool) -> str:
     return f'<div class="{kind}">{" ".join(sentences)}</div>'
 
 
-def _html_conversation(chat: Chat) -> str:
+def conversation_html(chat: Chat, *, has_panels: bool = True) -> str:
+    """Render the entries and requests of a chat, for a figure that has the sheet ``chat``."""
     saved = _saved_entries(chat)
     entries = [placed.entry for placed in saved if placed.entry.kind not in ("stretch", "figures")]
     hidden = len(chat.rows) - len(entries)
     parts: list[str] = []
     if hidden:
         parts.append(f'<p class="ab-dim ab-earlier">… {hidden:,} earlier calls and messages omitted …</p>')
-    parts.append(_nested(saved, _html_entries(saved, _saved_panels(entries))))
+    parts.append(_nested(saved, _html_entries(saved, _saved_panels(entries) if has_panels else {})))
     parts += [_html_input(message) for message in chat.queue if message.unread]
     parts += [_html_ask(ask) for ask in chat.asks]
     effects = chat.frame.tries.effects_html() if chat.frame.tries else ""
