@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from pydantic import JsonValue
 
-from agentbook.base.ids import first_try, try_number
+from agentbook.base.ids import first_try
 from agentbook.durable.journal.records import Redactions
 from agentbook.durable.runs.snapshots import Fork, RunSnapshot, Status, StepSnapshot
 
@@ -61,9 +61,9 @@ class RunFacts:
     is_exported: bool = False
 
     def exported(self) -> RunFacts:
-        """Return the facts for an export. A try without a title is named by its id without the try's number."""
-        name = first_try(self.run) if try_number(self.run) > 1 else ""
-        return replace(self, title=self.title or name, is_exported=True)
+        """Return the facts for an export. A title that is the run's id loses the number of the try."""
+        title = first_try(self.run) if self.title == self.run else self.title
+        return replace(self, title=title, is_exported=True)
 
 
 def facts_of(run: RunSnapshot) -> RunFacts:

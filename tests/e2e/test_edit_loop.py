@@ -64,6 +64,12 @@ def test_run_all_after_a_fix_shows_the_new_answers_on_the_screen_in_the_file_and
     notices = ".ab-ask, .ab-other-effects, .ab-wrong, [data-mime-type='application/vnd.jupyter.stderr']"
     expect(page.page.locator(notices).locator("visible=true")).to_have_count(0)
     assert (lab.notebooks / "ada.mails").read_text() == "mail\n"
+    for view, title in ((page.chat("Mail ada"), "Check May"), (page.cell("book.map"), "<title>months")):
+        press(view, "Menu")
+        with page.page.expect_download() as download:
+            press(view, "Export…")
+        assert title in download.value.path().read_text("utf-8")
+        expect(view).to_contain_text("Read it before you send it.")
 
     page.save()
     saved = nbformat.read(lab.notebooks / page.name, 4)

@@ -69,6 +69,11 @@ def test_nonsense_from_a_front_end_breaks_nothing(kernel):
     assert not [each for each in kernel.heard[mark:] if each.kind in ("stream", "error")]
 
 
+def test_a_card_answers_an_unknown_message_with_an_error(kernel):
+    card = kernel.execute("book.start(greeter, 'hi')").chat
+    assert "Invalid message type 'unheard-of'" in widget_requests.ask(kernel, card, type="unheard-of")["message"]
+
+
 def test_widget_is_followed_by_a_static_copy(kernel):
     cell = start(kernel, "static")
     widget, saved, *_ = cell.displays

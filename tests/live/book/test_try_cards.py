@@ -1,5 +1,6 @@
 """What the card of a try says: why it ran, what it has reused, and what only other tries have done."""
 
+import re
 from typing import get_args
 
 import pytest
@@ -8,6 +9,7 @@ from support.deadlines import DEADLINE
 from support.planned_agents import edited_mail, edited_read, planned_agent
 from support.processes import wait_until
 
+from agentbook import load
 from agentbook.base.ids import CELL_REQUEST, OPENING
 from agentbook.book import tries
 from agentbook.book.live.chat_actions import act
@@ -52,6 +54,23 @@ def card(run, message=None):
 
 def compared(run, message=None):
     return repr(run.book.core.service.call(compare_with_other, run, card(run, message).frame, message))
+
+
+def test_an_export_names_no_try_but_a_reused_call_opens_to_its_origin(book, tmp_path):
+    steps = ("mail a", "read", "read", "read")
+    answered(book, planned_agent(*steps))
+    answered(book, planned_agent(*steps, read=edited_read))
+    run = book.get("ask--try2")
+    loaded = load(run.export(tmp_path / "r.jsonl"))
+
+    for exported in (run._read_only_card(), loaded._read_only_card()):
+        graph = exported.answer({"part": "graph"})
+        for view in (str(exported.chat), exported.timeline.table_html(), str(graph)):
+            assert "↺ reused" in view
+            assert re.findall(r"\btry ?\d", view) == []
+        panel = exported.answer({"type": "panel", "position": "1.1"})
+        assert "reused from call 1.1 of the earlier run ask" in str(panel)
+    assert "↺ reused" in repr(loaded.calls())
 
 
 def test_a_try_says_why_it_ran_and_where_each_reused_call_comes_from(book):
