@@ -68,7 +68,9 @@ def test_run_all_after_a_fix_shows_the_new_answers_on_the_screen_in_the_file_and
         press(view, "Menu")
         with page.page.expect_download() as download:
             press(view, "Export…")
-        assert title in download.value.path().read_text("utf-8")
+        file = download.value.path().read_text("utf-8")
+        assert title in file
+        assert "inches" not in file
         expect(view).to_contain_text("Read it before you send it.")
 
     page.save()

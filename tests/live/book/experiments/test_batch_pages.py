@@ -44,7 +44,7 @@ def test_a_page_has_the_scores_and_each_case_opens_to_its_calls_without_naming_a
     wrong = page.select_one(".ab-below")
     assert long in wrong.select_one(".ab-agent").get_text()
     assert "look_up" in wrong.select_one(".ab-call").get_text()
-    assert re.findall(r"\btry \d|\(was ", page.main.get_text()) == []
+    assert re.findall(r"[Tt]ry \d|Ran again|\(was ", page.main.get_text()) == []
 
 
 @pytest.mark.filterwarnings("ignore:.*was redacted")
