@@ -158,19 +158,27 @@ export class Asks {
     const now = (label, message, kind) => make("button", { type: "button", class: kind, onclick: () => this.go(ask, answers, message) }, label);
     const later = (form) => make("button", { type: "button", class: form.privileged && "ab-privileged", onclick: () => this.form(ask, answers, form) }, form.label);
     const pretend = ask.pretend ? [later(PRETEND)] : [];
+    // A decision shows its main action and the opposite one. A question shows all the choices that its author offers.
     let further = [];
-    if (ask.kind === "halt") answers.replaceChildren(later(HAPPENED), later(RUN_IT), later(FAILED));
-    else if (ask.held) answers.replaceChildren(...pretend, later(STOP_HERE), later(DENY), later(FOR_REAL));
+    const decide = (...actions) => {
+      answers.replaceChildren(...actions.slice(0, 2));
+      further = actions.slice(2);
+    };
+    if (ask.kind === "halt") decide(later(HAPPENED), later(RUN_IT), later(FAILED));
+    else if (ask.held) decide(...pretend, later(FOR_REAL), later(DENY), later(STOP_HERE));
     else if (ask.kind === "approval") {
       const forRun = ask.runs_code ? [now("Allow for the rest of this run", { type: "approve_for_run" }, "ab-privileged")] : [];
-      answers.replaceChildren(now("Approve", { type: "approve" }), ...forRun, later(DENY));
-      further = [...(ask.fields ? [later(EDIT)] : []), ...pretend];
+      const edit = ask.fields ? [later(EDIT)] : [];
+      decide(now("Approve", { type: "approve" }), later(DENY), ...forRun, ...edit, ...pretend);
     } else if (ask.kind === "budget") answers.replaceChildren(later(RAISE));
     else if (ask.kind === "limit") answers.replaceChildren(later({ ...RAISE, ask: `New ${ask.subject}` }));
     else if (ask.kind === "suspended") answers.replaceChildren(now("Resume here", { type: "resume" }));
     else if (ask.kind === "mismatch") {
       const message = (ruling) => (ruling === "resume" ? { type: "resume" } : { type: "rule", ruling });
-      answers.replaceChildren(...ask.choices.map(([label, ruling]) => now(label, message(ruling))));
+      const actions = ask.choices.map(([label, ruling]) => now(label, message(ruling)));
+      // "Same call" and "New call" are the opposites, so neither may be shown without the other.
+      if (actions.length > 2 && ask.choices[0][1] === "resume") actions.push(actions.shift());
+      decide(...actions);
     } else if (ask.kind === "error") {
       answers.replaceChildren(now("Resume with the current code", { type: "resume" }), ...ask.choices.map(([label, type]) => now(label, { type }, "ab-drop")));
       further = [now("Retry the turn", { type: "retry" })];

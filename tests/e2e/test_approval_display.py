@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from playwright.sync_api import expect
+from support.jupyter_lab import choose
 
 AGENTS = r'''
 from IPython.display import HTML
@@ -75,6 +76,7 @@ def test_code_is_shown_in_lines_and_one_click_allows_it_for_the_run(open_cells, 
         assert page.violations(card.locator(".ab-ask:visible")) == []
         shoot(card, f"approval-code-{theme.lower()}-{width}")
 
+    choose(card.get_by_role("button", name="More"))
     card.get_by_role("button", name="Allow for the rest of this run").press("Enter")
 
     expect(card).to_contain_text("It is 1790.")

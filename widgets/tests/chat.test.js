@@ -102,6 +102,23 @@ test("a request has one main action, and More shows the others and the message b
   assert.deepEqual(offered(), ["Resume with the current code", "More", "Retry the turn", "Steer", "Follow up", "Stop"]);
 });
 
+const RULINGS = [["Resume", "resume"], ["Same call", "renamed"], ["New call", "added"]];
+for (const [ask, shown, further] of [
+  [{ kind: "approval", pretend: true, runs_code: true }, ["Approve", "Deny…"], ["Allow for the rest of this run", "Pretend it returned…"]],
+  [{ kind: "approval", pretend: true, held: [] }, ["Pretend it returned…", "Run it for real…"], ["Deny…", "Stop here"]],
+  [{ kind: "approval", held: [] }, ["Run it for real…", "Deny…"], ["Stop here"]],
+  [{ kind: "halt" }, ["It happened…", "It did not happen: run it"], ["It failed…"]],
+  [{ kind: "mismatch", choices: RULINGS }, ["Same call", "New call"], ["Resume"]],
+]) {
+  test(`a decision shows two opposite actions and More: ${shown}`, () => {
+    const { el } = open({ asks: [{ ...halt, ...ask }] });
+    const offered = () => [...el.querySelectorAll(".ab-ask button:not([hidden])")].map((one) => one.textContent);
+    assert.deepEqual(offered(), [...shown, "More"]);
+    button(el, "More").click();
+    assert.deepEqual(offered(), [...shown, "More", ...further]);
+  });
+}
+
 test("a call that the reader opened stays open when it changes, and when the page reconnects", async () => {
   const { model, el } = open({ entries: [row(2, "running")] });
   el.querySelector(".ab-opens").open = true;
