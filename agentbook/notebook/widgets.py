@@ -155,7 +155,7 @@ class LiveWidget(anywidget.AnyWidget):
         shown_id = handle.core.id if isinstance(handle, Book) else handle.id
         source = module(f"{name}.js")
         if in_marimo_page():  # marimo closes a model with its cell, and puts `_css` into each view's shadow root
-            sources = {"_esm": source, "_css": css}
+            sources = {"_esm": source, "_css": css + module("marimo.css")}
         else:
             sources = {"_esm": module("loader.js"), "assets": shared_assets(source, css)}
         settings = Settings()

@@ -195,6 +195,17 @@ def test_an_answer_streams_until_it_is_stopped(workspace, new_page):
     expect(card.get_by_role("button", name="Stop")).to_be_hidden()
 
 
+def test_the_header_of_a_long_card_stays_in_sight(workspace, new_page):
+    model = 'agentbook.ScriptedModel(["A paragraph.\\n\\n" * 60 + "The end."])'
+    write(workspace, OPEN, f'billing = agentbook.Agent("billing", model={model})', START)
+    serve(workspace)
+    card = visit(workspace, new_page).locator(CARD)
+    expect(card).to_have_class(re.compile("ab-grows"))
+    card.get_by_text("The end.").scroll_into_view_if_needed()
+    expect(card.locator(".ab-entries p").first).not_to_be_in_viewport()
+    expect(card.get_by_role("tab", name="Timeline")).to_be_in_viewport(ratio=1)
+
+
 def test_a_killed_kernel_resumes_its_run(workspace, new_page):
     (workspace.notebooks / "hold").touch()
     note_kernel = 'import os\n\nwith open("kernel", "w") as _file:\n    _file.write(str(os.getpid()))'
