@@ -47,6 +47,7 @@ class BatchWidget(RunTableWidget):
     def show(self) -> Callable[[], None]:
         """Display the card, and return the function that refreshes it."""
         self.display(self._bundle)
+        self._expect_script()
         self.refresh()
         return self._refresh_for_cell
 

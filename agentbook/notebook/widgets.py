@@ -76,6 +76,7 @@ _LONG_RUN = 2000  # records
 _SAVE_SECONDS = 5.0
 _PING_SECONDS = 2.0
 _LOAD_SECONDS = 10
+_FOLLOW_SECONDS = 2.0  # between two updates of a static copy that stands in for a live card
 _SAVED = "agentbook-saved"
 _PLACE = "agentbook-place"  # counts the outputs that the static copy has had, from 0
 _OUTPUT = ".jp-OutputArea-child"
@@ -89,7 +90,8 @@ _NOT_DRAWN = '<div class="ab-talk ab-dim">The graph is drawn once the run waits 
 _NO_SCRIPT = guarded(
     "<p><b>The live card's script did not load when this cell ran, so this is a static copy.</b> Install anywidget "
     "where the Jupyter server runs, or allow the editor to download widgets, and reload the page. Until then, use "
-    "<code>%followup</code>, and <code>--wait</code>, which prompts for approvals.</p>"
+    "<code>%followup</code>, and <code>--wait</code>, which prompts for approvals. "
+    "In a shell, <code>agentbook pending</code> shows how to answer any request.</p>"
 )
 _RELOAD = guarded("<p>This is a static copy. If the live view does not replace it in a moment, reload the page.</p>")
 
@@ -110,9 +112,9 @@ class _Script:
         self.has_loaded: bool | None = None
 
     async def expect(self, cell: front_end.KernelCell) -> None:
-        """Conclude that no script loads if none is heard while the kernel is free. A program loads none anyway."""
+        """Conclude that no script loads if none is heard while the kernel is free."""
         free_seconds = 0
-        while self.has_loaded is None and cell.allows_input:
+        while self.has_loaded is None:
             if free_seconds >= _LOAD_SECONDS:
                 self.note(has_loaded=False)
             await asyncio.sleep(1)
@@ -227,6 +229,15 @@ class LiveWidget(anywidget.AnyWidget):
 
     def _first_copy(self) -> Mapping[str, object]:
         return self._handle._repr_mimebundle_()
+
+    def _expect_script(self) -> bool:
+        """Start to wait for a script, and return True, unless one has loaded. A program loads none anyway."""
+        if _script.has_loaded or not _is_kernel():
+            return False
+        cell = front_end.KernelCell()
+        if cell.allows_input:
+            self._service.submit(_script.expect(cell)).add_done_callback(report)
+        return cell.allows_input
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, object]:
         shown = super()._repr_mimebundle_()
@@ -387,6 +398,7 @@ class CardWidget(LiveWidget):
         )
         self._displayed = False
         self._first_save: Future[None] | None = None
+        self._next_save: asyncio.TimerHandle | None = None
         self._held_back: object = None  # the request id of the message that got a warning
         self._drawing = asyncio.Lock()
         self._graph: dict[object, str] = {}  # the latest drawing, by the state that it shows
@@ -408,9 +420,26 @@ class CardWidget(LiveWidget):
         self._first_save = self._show_with(self._display_before_wait if waits else self.display)
         if self._marimo is None:
             cards_of_cell.append(self)
-        if _script.has_loaded is None and _is_kernel():
-            _submit(self._card.run, _script.expect(front_end.KernelCell()))
+        if self._expect_script():
+            self._service.loop.call_soon_threadsafe(self._follow_with_copy)
         return self._first_save
+
+    def _follow_with_copy(self) -> None:
+        """Update the static copy while the run works, until a script is heard."""
+        if self.comm is not None:
+            self._views.chat.listen(id(self), self._schedule_save)
+
+    def _schedule_save(self, _: object) -> None:
+        if self._next_save is None and not _script.has_loaded:
+            self._next_save = asyncio.get_running_loop().call_later(_FOLLOW_SECONDS, self._save_progress)
+
+    def _save_progress(self) -> None:
+        self._next_save = None
+        if _script.has_loaded or not _is_working(self._chat()):
+            return  # `_save_soon` saves an idle run
+        saved = self._static()
+        if saved != self._saved:
+            self.save(saved)
 
     def _display_before_wait(self, saved: Mapping[str, object]) -> None:
         chat = self._chat()
@@ -425,6 +454,7 @@ class CardWidget(LiveWidget):
         for views in self._followers:
             if isinstance(views, RunViews):
                 views.live.forget_on_idle(self._save_soon)
+                views.chat.forget(id(self))
         super()._release()
 
     def _show_with(self, publish: Callable[[Mapping[str, object]], None]) -> Future[None]:
@@ -705,7 +735,7 @@ def _is_kernel() -> bool:
 
 
 def _placeholder(run: str) -> dict[str, object]:
-    """Return the static copy of a card whose cell waits. It remains only if the kernel dies, or in an earlier save."""
+    """Return the first static copy of a card whose cell waits. A console, which shows no updates, keeps it."""
     text = f"Waiting for run {run}…"
     html = guarded(f"<p>{escape(text)} If this cell is no longer running, run it again.</p>")
     return {"text/html": html, "text/plain": text}

@@ -16,6 +16,20 @@ def refund(order: int) -> str:
 billing = Agent("billing", model=ScriptedModel([ToolCall("refund", {"order": 42}), "Refunded."]), tools=[refund])
 '''
 
+HELD = '''
+import os, time
+
+@tool(read_only=True)
+def find_order() -> int:
+    """Find the order."""
+    while not os.path.exists("found"):
+        time.sleep(0.1)
+    return 42
+
+replies = [ToolCall("find_order", {}), ToolCall("refund", {"order": 42}), "Refunded."]
+billing = Agent("billing", model=ScriptedModel(replies), tools=[find_order, refund])
+'''
+
 BLOCKING = "run = book.start(billing, 'Refund.')\ndisplay(run)\nprint('bet' + 'ween')\nrun.wait();"
 
 
@@ -48,12 +62,21 @@ def test_a_waiting_cell_gets_its_approval_and_is_saved_with_one_card(lab, open_n
     shoot(page.page, "waiting-saved")
 
 
-def test_a_card_says_that_its_script_did_not_load(lab, browser, shoot):
-    lab.write("no-script.ipynb", [AGENTS, "%%turn billing\nRefund."])
+def test_without_its_script_a_card_shows_the_work_and_says_why(lab, browser, shoot):
+    lab.write("no-script.ipynb", [AGENTS, HELD, "%%turn billing --wait\nRefund."])
     with browser.new_context() as context:
         context.route("**/lab/extensions/anywidget/**", lambda route: route.abort())
         page = NotebookPage(context.new_page(), lab, "no-script.ipynb")
         page.run_all()
+        expect(page.saved_chat("%%turn").locator(".ab-call")).to_contain_text("find_order")
+        shoot(page.page, "waiting-no-script-working")
+        (lab.notebooks / "found").touch()
+        expect(page.saved_chat("%%turn").locator(".ab-ask")).to_contain_text("May refund run?")
+        prompt = page.cell("%%turn").locator(".jp-Stdin input")
+        prompt.fill("y")
+        shoot(page.page, "waiting-no-script-asking")
+        prompt.press("Enter")
+        expect(page.saved_chat("%%turn")).to_contain_text("Refunded.")
         expect(page.page.get_by_text("script did not load")).to_be_visible()
         expect(page.saved_chat("%%turn")).to_be_visible()
         shoot(page.page, "waiting-no-script")

@@ -174,6 +174,17 @@ def test_under_voila_a_static_copy_advises_a_reload_because_a_visitor_has_no_cel
     assert "Run the cell" not in copy
 
 
+@pytest.mark.parametrize("wait", ["magic", "await", "wait"])
+def test_the_static_copy_follows_a_waiting_cell_whose_script_is_not_heard(kernel, run, wait):
+    kernel.execute("widgets = agentbook.notebook.widgets")
+    kernel.execute("widgets._script.has_loaded = None; widgets._FOLLOW_SECONDS = 0")
+    cell = kernel.begin(WAITS[wait].replace("RUN", run), allow_stdin=True)
+    kernel.until(lambda: any("paid" in copy for copy in copies(cell, with_updates=True)))
+    kernel.open_gate(run)
+    assert not cell.wait().errors
+    assert_saved_once(cell, ">done<")
+
+
 def test_a_card_says_that_its_script_has_not_loaded_until_it_has(kernel, run):
     kernel.execute("agentbook.notebook.widgets._script.has_loaded = None; agentbook.notebook.widgets._LOAD_SECONDS = 1")
     cell = kernel.execute(f"%%turn holder --run {run}\n{run}", allow_stdin=True)
