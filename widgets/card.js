@@ -75,7 +75,7 @@ export class Card {
     this.runId = make("bdi", { class: "ab-id" });
     const copy = copyButton("the run's id", () => this.run);
     const identity = make("span", {}, this.runId, " ", copy);
-    this.footer = new Footer(this.model, send, [identity, this.cancel]);
+    this.footer = new Footer(this.model, send, [identity, this.tries.menuItem, this.cancel]);
     return [this.log.root, this.tries.effects, this.box.root, this.footer.root];
   }
 

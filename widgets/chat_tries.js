@@ -8,7 +8,8 @@ const DISMISS = "Removes the call from this list. New calls then no longer need 
 const UPDATE = "Starts a try in which every read runs again, even a cached one. Effects are not repeated.";
 
 export class Tries {
-  // `root` belongs in the card's header, `bar` and `comparison` below that, and `effects` below the conversation.
+  // `root` belongs in the card's header, `bar` and `comparison` below that, `effects` below the conversation,
+  // and `menuItem` in the footer's menu.
   /** @param {ab.Send} send @param {ab.ShowError} showError */
   constructor(send, showError) {
     /** @type {ab.Send} */
@@ -34,6 +35,7 @@ export class Tries {
     Object.assign(this.update, { className: "ab-update", title: UPDATE });
     this.notice = make("div", { role: "status" });
     this.bar = make("div", { class: "ab-bar ab-news", hidden: true }, this.notice, this.update, this.newest, this.fork, this.back, this.compare);
+    this.menuItem = make("span", { hidden: true });
     this.effects = make("div", { class: "ab-other-effects", role: "group", "aria-label": "Calls of other tries", hidden: true });
   }
 
@@ -58,7 +60,9 @@ export class Tries {
     this.compare.setAttribute("aria-expanded", isShown);
     if (!isShown) return;
     const done = (error, reply) => {
-      if (this.awaited === done) this.comparison.replaceChildren(...inert(error ? "" : reply.comparison));
+      if (this.awaited !== done) return;
+      this.comparison.replaceChildren(...inert(error ? "" : reply.comparison));
+      if (this.menuItem.matches(":focus-within")) this.comparison.scrollIntoView?.({ block: "start" });
     };
     this.awaited = done;
     this.send({ type: "compare" }, done);
@@ -79,6 +83,10 @@ export class Tries {
     if (differs((each) => [each.tries?.effects, each.tries?.more_effects])) this.showEffects(tries);
     this.compare.textContent = tries?.compare ?? "Compare";
     this.compare.hidden = !original && !tries?.compare;
+    // Only the card at which a try starts has the button above its work.
+    const place = tries && !tries.is_start && !tries.is_outdated ? this.menuItem : this.bar;
+    if (this.compare.parentNode !== place) place.append(this.compare);
+    this.menuItem.hidden = place !== this.menuItem;
     this.newest.hidden = !tries?.is_outdated;
     this.update.hidden = !frame.update;
     this.fork.hidden = !fork;
