@@ -56,9 +56,16 @@ def test_run_all_after_a_fix_shows_the_new_answers_on_the_screen_in_the_file_and
 
     for cell, answer in answers.items():
         expect(page.chat(cell).locator(".ab-agent")).to_contain_text(answer)
-        expect(page.chat(cell).locator(".ab-news")).to_contain_text("Ran again because the tool rain changed.")
-        expect(page.chat(cell).locator(".ab-news button:visible")).to_have_text(["Compare with try 1"])
         expect(page.saved_chat(cell)).to_contain_text(answer)
+    first, follow_up = page.chat("Check May"), page.chat("Check April")
+    expect(first.locator(".ab-news")).to_contain_text("Ran again because the tool rain changed.")
+    expect(first.locator(".ab-news button:visible")).to_have_text(["Compare with try 1"])
+    expect(follow_up.locator(".ab-named b")).to_have_text("Check April")
+    expect(follow_up.locator(".ab-news")).to_be_hidden()
+    follow_up.get_by_role("button", name="Menu").click()
+    press(follow_up, "Compare with try 1")
+    expect(follow_up.locator(".ab-compared")).to_contain_text("April had 50 inches.")
+    press(follow_up, "Compare with try 1")
     expect(page.chat("Mail ada").locator(".ab-call .ab-how")).to_have_text("↺ from try 1")
     expect(page.cell("book.map")).to_contain_text("August had 60 mm.")
     notices = ".ab-ask, .ab-other-effects, .ab-wrong, [data-mime-type='application/vnd.jupyter.stderr']"
