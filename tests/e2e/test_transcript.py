@@ -41,15 +41,17 @@ def test_only_the_user_scrolls_away_from_the_end(browser, change, follows):
 
 @pytest.mark.parametrize(
     ("size", "scrolled", "edges"),
-    [(100, 0, ""), (300, 0, "bottom right"), (300, 100, "top bottom left right"), (300, 200, "top left")],
+    [(100, 200, ""), (300, 0, "bottom right"), (300, 100, "top bottom left right"), (300, 200, "top left")],
 )
 def test_a_region_shades_each_edge_that_hides_content_even_above_a_white_chart(browser, size, scrolled, edges):
-    chart = f'<div style="position:relative;width:{size}px;height:{size}px;background:#fff"></div>'
+    chart = '<div style="position:relative;width:300px;height:300px;background:#fff"></div>'
     frame = f'<div class="ab-frame" tabindex="0" style="width:100px;height:100px;scrollbar-width:none">{chart}</div>'
     with browser.new_page() as page:
         page.set_content(figure("Chart", frame, "chat"))
         region = page.locator(".ab-frame")
         region.evaluate("(node, to) => node.scrollTo(to, to)", scrolled)
+        region.screenshot()
+        region.locator("div").evaluate("({ style }, size) => (style.width = style.height = size)", f"{size}px")
         picture = Image.open(BytesIO(region.screenshot())).convert("L")
     points = {"top": (50, 0), "bottom": (50, 99), "left": (0, 50), "right": (99, 50)}
     assert [edge for edge, point in points.items() if picture.getpixel(point) < 220] == edges.split()
