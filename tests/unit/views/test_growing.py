@@ -81,6 +81,21 @@ def test_incremental_views_of_each_story_match_a_full_build(name, knows):
     same_at_every_record(getattr(views_stories, name)(), [knows])
 
 
+def failed_request():
+    story = Story()
+    story.claim("kernel 1", "aaaa")
+    story.add(FailedRequest(position=0, model="m", error=BOOM, retriable=False, ms=1))
+    return story
+
+
+def test_a_failed_request_is_shown_alike_in_both_builds_when_its_run_fails_later():
+    story = failed_request()
+    story.commit("fail", error=BOOM, retriable=True)
+    story.turn(0, 2).claim("kernel 1", "bbbb")
+    story.commit("fail", error=BOOM, retriable=True)
+    same_at_every_record(story, [0, 0, 0, 0, 3])
+
+
 def test_ended_run_offers_no_answers_in_any_turn():
     story = views_stories.given_up()
     views_stories.quiet_turn(story, 1)
