@@ -20,6 +20,7 @@ from agentbook.durable.journal.records import (
     StepAttempt,
     StepError,
     StepValue,
+    Stopped,
     Timer,
     TimerFired,
     ToolIntent,
@@ -94,6 +95,15 @@ def test_a_failed_request_is_shown_alike_in_both_builds_when_its_run_fails_later
     story.turn(0, 2).claim("kernel 1", "bbbb")
     story.commit("fail", error=BOOM, retriable=True)
     same_at_every_record(story, [0, 0, 0, 0, 3])
+
+
+def test_a_halt_stays_in_the_chat_if_the_user_has_stopped_the_answer_instead_of_fixing_it():
+    story = failed_request()
+    story.pause("parked", cause="ModelError: no such model", wait={})
+    story.claim("kernel 1", "bbbb")
+    story.add(Stopped())
+    assert "no such model" in str(chat.build(story.records))
+    same_at_every_record(story, [0])
 
 
 def test_ended_run_offers_no_answers_in_any_turn():
