@@ -63,10 +63,12 @@ def arrange(entries: Sequence[Entry], finished_at: int) -> list[PlacedEntry]:
 
 def _exchanges(entries: Sequence[Entry]) -> list[list[Entry]]:
     exchanges: list[list[Entry]] = [[]]
+    follows_answer = False
     for entry in entries:
-        if entry.is_follow_up:
+        if entry.is_follow_up or (entry.request is not None and follows_answer):
             exchanges.append([])
         exchanges[-1].append(entry)
+        follows_answer = entry.kind == "agent"
     return exchanges
 
 

@@ -102,6 +102,14 @@ def plot(story):
     story.result(story.intent(1, "plot"), PICTURE)
 
 
+def test_figures_stay_below_their_answer_when_a_later_steer_is_answered():
+    story = answered(worked(6, plot))
+    story.turn(7).claim("kernel 1", "cafe")
+    story.placed(0, "steer", "And the driest?")
+    lines = in_sight(build(answered(story, "July.").records, FACTS))
+    assert lines[lines.index("November.") + 1] == "(figure) 5.1 plot"
+
+
 def test_the_figures_of_a_finished_exchange_follow_its_answer_and_name_their_call():
     story = worked(6, plot)
     assert next(line for line in in_sight(build(story.records, FACTS)) if "(figure)" in line).startswith("5.1 plot")
