@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from itertools import pairwise
 
 from pydantic import JsonValue
 
@@ -20,7 +21,7 @@ _EXCERPT = 100
 _REMARK_CHARACTERS = 1_000
 _FOR_THE_MODEL = re.compile(rf"\n(\[(Created|Changed|Deleted): |{re.escape(RESTARTED)}).*\.\]$", re.MULTILINE)
 _COMMENTS = {"python": "#", "bash": "#", "sql": "--"}
-_IMPORTS = re.compile(r"\A(?:(?:import|from \S+ import) [^;\n]*\n)+")
+_IMPORTS = re.compile(r"\A(?:(?:import|from \S+ import) [^;↵\n]*\n)+")
 _BREAK_AT_BRACKET = re.compile(r"(?<=[(\[{])\n|\n(?=[)\]}]|\.\w)")
 _BREAK_IN_STATEMENT = re.compile(r"(?<=[,:;|&+])\n|\\\n|\n(?=[-+*|&])")
 _TABLE_RULE = re.compile(r"[-=+|: ]{3,}")
@@ -79,14 +80,26 @@ def invocation_of(call: Call) -> str:
 
 def _on_one_line(text: str, language: str | None) -> str:
     """Join the lines of an argument. Code loses its comment lines and its leading imports, which tell little."""
-    lines = [line.strip() for line in text.split("\n") if line.strip()]
+    lines = [line for line in text.split("\n") if line.strip()]
+    whole = " ".join(map(str.strip, lines))
     if language not in _COMMENTS:
-        return " ".join(lines)
-    code = "\n".join(line for line in lines if not line.startswith(_COMMENTS[language]))
-    code = _BREAK_AT_BRACKET.sub("", code)
+        return whole
+    code = _BREAK_AT_BRACKET.sub("", _without_comment_lines(lines, language))
     code = _BREAK_IN_STATEMENT.sub(" ", code)
     code = _IMPORTS.sub("", code)
-    return code.replace("\n", " " if language == "sql" else "; ") or " ".join(lines)
+    return code.replace("\n", " " if language == "sql" else "; ") or whole
+
+
+def _without_comment_lines(lines: list[str], language: str) -> str:
+    """Join stripped lines. The end of a comment or of a block is marked, or the next line would seem to be in it."""
+    comment = _COMMENTS[language]
+    kept = [line for line in lines if not line.lstrip().startswith(comment)]
+    parts = [line.strip() for line in kept[:1]]
+    for previous, line in pairwise(kept):
+        is_dedented = len(line) - len(line.lstrip()) < len(previous) - len(previous.lstrip())
+        ends_block = language == "python" and is_dedented and line.lstrip()[0] not in ")]}"
+        parts += [" ↵ " if ends_block or comment in previous else "\n", line.strip()]
+    return "".join(parts)
 
 
 def returned_by(call: Call) -> str:

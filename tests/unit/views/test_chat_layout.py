@@ -175,6 +175,9 @@ def test_code_and_tables_fold_when_their_exchange_has_finished_and_figures_stay(
         ("# Load\nfrom a import (\n b,\n c\n)\nm = (\n df\n .sum()\n)\nm", "1", "run(m = (df.sum()); m) → 1"),
         ("import os; os.remove(a)\nif a:\n    b", None, "run(import os; os.remove(a); if a: b)"),
         ("import os\n# nothing", "Nov   160.6\n" * 12, "run(import os) → 12 lines: Nov 160.6 ↵ Nov 160.6 ↵"),
+        ("import os # for:\nos.remove(a)\nb", None, "run(import os # for: ↵ os.remove(a); b)"),
+        ("DELETE FROM t -- old\nWHERE id = 1", None, "run(DELETE FROM t -- old ↵ WHERE id = 1)"),
+        ("if a:\n    b(\n        1\n    )\nos.remove(a)", None, "run(if a: b(1) ↵ os.remove(a))"),
         ("# one\n# two", "<b>\x1b", "run(# one # two) → <b>\\x1b"),
     ],
 )
