@@ -275,6 +275,7 @@ export class Card {
     this.run = run;
     this.frame = undefined;
     this.runId.textContent = run;
+    this.footer.show(false);
     this.asks.run = run;
     this.box.of(run);
     this.log.open([], 0, []);

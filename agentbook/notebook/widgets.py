@@ -623,7 +623,8 @@ class CardWidget(LiveWidget):
         if first_try(other) != first_try(run.id):
             raise UsageError(f"Run {other!r:.80} is not a try of this cell.")
         if other not in self._messages:
-            self._messages[other] = await message_in(Run(run.book, other), run, self._card.message)
+            counterpart = await message_in(Run(run.book, other), run, self._card.message)
+            self._messages[other] = self._card.message if counterpart is None else counterpart
         await self._show_run(other)
 
     async def _show_run(self, other: str | None) -> None:

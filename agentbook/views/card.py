@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from agentbook.durable.calls.rereads import Checked
-from agentbook.durable.journal.records import TERMINAL
+from agentbook.durable.journal.records import TERMINAL, Pause
 from agentbook.views import words
 from agentbook.views.reads import ReadsLine, reads_line
 from agentbook.views.timeline.run_timeline import Timeline
@@ -34,6 +34,7 @@ class Frame:
         summary: the totals in the footer.
         tab: the tab that is initially open.
         eventful: whether the run was taken over, halted or failed. The plain-text copy then includes the timeline.
+        has_halted: whether the run has ever halted on an error. Its request has then said what a resume does.
         stop: whether to offer the "Stop" button, which ends the answer and keeps the conversation.
         cancel: whether to offer the "Cancel run" button.
         recorded: the time of the answer, if that is from before this execution of the cell.
@@ -56,6 +57,7 @@ class Frame:
     summary: str = ""
     tab: TabName = "chat"
     eventful: bool = False
+    has_halted: bool = False
     stop: bool = False
     cancel: bool = False
     recorded: str | None = None
@@ -85,6 +87,7 @@ def frame_of(timeline: Timeline, *, asks: Sequence[str], explained: bool, last: 
     else:
         state = head.headline
     went_wrong = "halt" in asks or head.status in ("failed", "aborted")
+    endings = timeline.history.claims.endings.values()
     return Frame(
         title=head.title or head.run,
         state=words.joined(state, head.check),
@@ -94,6 +97,7 @@ def frame_of(timeline: Timeline, *, asks: Sequence[str], explained: bool, last: 
         agent=head.agent or "",
         summary=timeline.totals,
         eventful=bool(timeline.history.takeovers or head.check or went_wrong),
+        has_halted=any(isinstance(ending, Pause) and ending.reason == "parked" for ending in endings),
         cancel=head.status in ("running", "waiting", "halted") and head.tone != "ok",
     )
 
@@ -121,6 +125,6 @@ def for_execution(
     if found == "finished" and frame.ended is not None and frame.ended <= at:
         news = f"{words.RECORDED_RESULT} Nothing was executed or paid for again."
         return replace(frame, lead="", news=news, recorded=frame.ended, tries=tries, left_out="")
-    if found == "taken_up" and not frame.eventful:
+    if found == "taken_up" and not (frame.eventful or frame.has_halted):
         return replace(frame, lead="Resumed.", news="This run was started earlier. Completed calls are not repeated.")
     return frame

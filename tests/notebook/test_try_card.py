@@ -82,6 +82,21 @@ def test_the_card_of_an_edited_follow_up_keeps_to_its_exchange_in_other_tries(ke
     assert answers(chat(kernel, card, "completed")) == ["sent secnod"]
 
 
+def test_a_try_without_the_message_of_a_card_does_not_show_the_answer_to_another(kernel):
+    kernel.execute("clerk = clerk_with('Asked once.')")
+    kernel.execute("%%turn clerk --wait\nearly", cellId="early")
+    card = kernel.execute("%followup --wait late", cellId="late").chat
+    kernel.execute("clerk = clerk_with('Asked twice.')")
+    kernel.execute("%%turn clerk --wait\nearly", cellId="early")
+
+    ask(kernel, card, type="show_newest")
+
+    shown = ask(kernel, card, type="snapshot")["chat"]
+    assert (shown["entries"], shown["frame"]["title"], shown["frame"]["state"]) == ([], "late", "not read")
+    assert "was not sent to this try" in shown["frame"]["summary"]
+    assert ask(kernel, card, type="compare")["type"] == "done"
+
+
 SHOP = """
 prices = {"lamp": 10, "desk": 20}
 
@@ -165,7 +180,7 @@ def test_a_reused_read_is_named_and_offers_update_instead_of_run_it_again(kernel
 
     cell = kernel.execute("%%turn shop --wait\nlamp", cellId="reused")
 
-    assert "1 call was reused. Not run again: `search`." in cell.card
+    assert "1 call was reused. Not read again: `search`." in cell.card
     assert frame_of(kernel, cell.chat)["update"]
     assert "again" not in ask(kernel, cell.chat, type="panel", position="1.1")
 

@@ -366,7 +366,7 @@ class User:
         self._until(lambda: re.search(rf"^    \w+ {CONVERSATION[step.cell]} \(", cell.card, re.MULTILINE))
         notice = f"`{step.tool}` now (returns|fails)"
         if step.tool == "quote":
-            notice += "|(Not run again:|reused, including) [^.]*`quote`"
+            notice += "|Not (run|read) again: [^.]*`quote`"
         assert re.search(notice, cell.card), f"the card does not name {step}:\n{cell.card}"
 
     def approve(self) -> None:

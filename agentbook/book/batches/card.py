@@ -532,6 +532,13 @@ def _output_cell(row: BatchRow, replaced: BatchRow | None) -> _Cell:
     return cell if is_compared or row.output is None else _answer_cell(row.output)
 
 
+def _readable_change(value: object, earlier: object) -> _Cell | None:
+    """Return the cell of a changed field without marks and brackets; None if that would hide some of the change."""
+    old, new = _readable(earlier), _readable(value)
+    is_whole = max(len(_literal(earlier)), len(_literal(value))) <= 2 * _LONGEST
+    return _Cell(new, was=old) if is_whole and old != new else None
+
+
 def _answer_cell(value: object) -> _Cell:
     """Return the cell of a value that is only read. A list that does not fit says how long it is."""
     if word_for_empty(value):
@@ -583,6 +590,8 @@ def _field_cells(row: BatchRow, replaced: BatchRow | None, columns: AnswerColumn
             cell = cell._replace(note=f"expected {_text(_plain(expected.get(path))) or 'nothing'}")
         elif cell.was is None and path in fields:
             cell = _answer_cell(fields[path])
+        elif path in fields and path in earlier:
+            cell = _readable_change(fields[path], earlier[path]) or cell
         cells.append(cell)
     if columns.has_rest:
         cells.append(_rest_cell(*map(columns.rest, (fields, earlier, expected))))

@@ -227,7 +227,7 @@ def _outline(handle: Comparable, message: str | None = None) -> _Outline:
     seconds = history.totals.seconds
     outline = _Outline(snapshot.run, snapshot, _setup_of(snapshot, calls), calls, output, answer, seconds)
     exchanges = by_message(calls)
-    if message is None or len(exchanges) == 1:
+    if message is None or message not in exchanges or len(exchanges) == 1:
         return outline
     return _limited(outline, exchanges[message])
 

@@ -44,7 +44,7 @@ async def earlier_runs(connection: Connection, run: RunSnapshot) -> list[Earlier
             replied = max((event.seq for event in history.events if event.is_reply), default=0)
             items = [item for item in items if item.kind == "stop" or item.seq < replied]
         items = [replace(item, is_recent=later is run) for item in items]
-        name = f"Run {earlier.run}" if is_fork else f"Try {try_number(earlier.run)}"
+        name = "A run before the original" if is_fork else f"Try {try_number(earlier.run)}"
         copied_to = 0
         if later is run and run.fork is not None and is_fork:
             name = "The original"

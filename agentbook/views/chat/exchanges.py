@@ -40,17 +40,17 @@ def exchange_of(chat: Chat, message: str | None, typed: str | None = None) -> Ch
     """
     if message is None:
         return ChatExchange(chat, is_current=True)
-    exchange = _exchange_of(_with_title(chat, message), message)
+    exchange = _exchange_of(_with_title(chat, message, typed), message)
     exchange = replace(exchange, chat=_with_left_out_line(exchange.chat, message))
     return replace(exchange, chat=_with_note(_without_message(exchange.chat, typed), message))
 
 
-def _with_title(chat: Chat, message: str) -> Chat:
+def _with_title(chat: Chat, message: str, typed: str | None) -> Chat:
     """Name a later exchange after its own message."""
     read = (entry.text for entry in chat.rows if entry.request == message)
     queued = (status.text for status in chat.queue if status.id == message)
-    text = " ".join(next(chain(read, queued), "").split())
-    if not text:
+    text = " ".join(next(chain(read, queued), typed or "").split())
+    if message == OPENING or not text:
         return chat
     return replace(chat, frame=replace(chat.frame, title=sentence(text, _TITLE)))
 
@@ -179,7 +179,7 @@ def _unread(chat: Chat, message: str) -> ChatExchange:
     queue = tuple(queued for queued in chat.queue if queued.id == message)
     waiting = replace(chat, rows=(), queue=queue)
     if not queue:
-        return _inactive(waiting, "not read", "quiet")
+        return _inactive(waiting, "not read", "quiet", words.NOT_SENT if chat.tries else "")
     if queue[0].state in ("withdrawn", "unanswered"):
         return _inactive(waiting, queue[0].state, "quiet")
     if chat.asks:

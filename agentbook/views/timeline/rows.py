@@ -336,7 +336,7 @@ def _record(line: Line) -> Row:
         case Replaced():
             return Row("the next try replaced this one")
         case StepRuling():
-            return Row(f"{visible(record.name)}: {words.override(record)}")
+            return Row(words.override(record))
         case _:
             return Row("a timer in the code fired")
 

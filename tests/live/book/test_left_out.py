@@ -202,7 +202,9 @@ def test_a_fork_lacks_a_steer_after_its_point_and_so_does_a_fork_of_that_fork(bo
     assert warning.startswith('The original was steered with “only half" <b> \\u202exxx')
     assert len(warning) < 220
     assert "<b> " not in card(before).asks[0].html
-    assert approval_of(before.fork(at="1.1")).warning.startswith(f"Run {first.id} was steered with “only half")
+    assert approval_of(before.fork(at="1.1")).warning.startswith(
+        "A run before the original was steered with “only half"
+    )
 
 
 def test_a_fork_does_not_lack_a_steer_that_its_original_has_received_later(book):

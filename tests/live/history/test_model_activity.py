@@ -14,6 +14,7 @@ from support.processes import wait_until
 
 import agentbook
 from agentbook import Agent, ModelReply, ProviderModel, RetryPolicy, RunHalted, ScriptedModel, ToolCall, tool
+from agentbook.views.card import for_execution
 
 THOUGHT = "The table covers four years, so I divide by four."
 TEXT = "Im Schnitt fällt im November der meiste Regen."
@@ -216,6 +217,8 @@ def test_mistyped_model_names_are_only_in_the_timeline_once_they_are_corrected(b
     run.wait()
 
     assert [entry.kind for entry in run.chat.rows if not entry.asked] == ["person", "model", "agent"]
+    assert "tokens" in next(entry.note for entry in run.chat.rows if entry.kind == "model" and not entry.asked)
+    assert for_execution(run.chat.frame, "taken_up", "", tab="chat").lead == ""
     assert "failed · " in str(book.get("ask").timeline)
     assert "successfully" not in str(run.timeline)
 
