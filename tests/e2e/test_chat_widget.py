@@ -547,7 +547,7 @@ def test_call_opens_to_its_table_plot_prints_and_request(open_cells, shoot):
     page.await_all()
     chat = page.chat("%%turn analyst")
     group, plot = chat.locator(".ab-call").first, chat.locator(".ab-call").last
-    expect(plot.locator("img")).to_have_count(1)
+    expect(chat.locator(".ab-agent + .ab-figures img")).to_have_count(1)
     expect(plot.get_by_role("cell")).to_have_count(0)
     plot.locator("summary").first.click()
     expect(plot.get_by_role("tabpanel", name="Result").get_by_role("cell")).to_have_text(HOSTILE)

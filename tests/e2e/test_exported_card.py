@@ -133,7 +133,7 @@ def test_the_file_has_the_chat_the_graph_and_the_panels(book, tmp_path, open_fil
     run = book.start(analyst(1), "Which region leads?")
     run.wait()
     page = open_file(run.export(tmp_path / "r.html"), color_scheme=scheme, viewport={"width": width, "height": 850})
-    assert page.locator(".ab-inline img").evaluate("image => image.decode().then(() => image.naturalWidth)")
+    assert page.locator(".ab-figures img").evaluate("image => image.decode().then(() => image.naturalWidth)")
     page.locator(".ab-call summary", has_text="query").click()
     expect(page.get_by_role("columnheader", name="revenue")).to_be_visible()
     assert faint_texts(page.locator(".ab-card")) + out_of_reach(page) == []
