@@ -107,7 +107,8 @@ class Chat:
         Errors that the run has got past, and approvals that were granted unchanged, are only in the timeline.
         """
         shown = (entry for entry in self.rows if entry.kind != "model" or entry.did)
-        return tuple(entry for entry in shown if not entry.asked or (entry.kind == "person" and not entry.approval))
+        # Only a card has a cell above it, so the message that it hides for that reason is still an entry.
+        return tuple(entry for entry in shown if not entry.is_hidden or (entry.kind == "person" and not entry.approval))
 
     def to_json(self) -> Message:
         renamed = {"rows": "entries"}
@@ -281,7 +282,7 @@ def _html_entries(layout: Sequence[PlacedEntry], panels: Mapping[str, str]) -> l
 
 def _html_entry(placed: PlacedEntry, pictures: str = "", tables: str = "", panel: str = "") -> str:
     entry = placed.entry
-    if entry.asked:
+    if entry.is_hidden:
         return ""
     kind = f"ab-entry ab-{entry.kind}"
     if entry.past:

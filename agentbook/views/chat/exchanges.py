@@ -63,7 +63,7 @@ def _without_message(chat: Chat, typed: str | None) -> Chat:
     says_more = first.note or first.remark or first.attachments
     if first.kind != "person" or says_more or first.text.split() != typed.split():
         return chat
-    return replace(chat, rows=(replace(first, asked=True), *rest))
+    return replace(chat, rows=(replace(first, is_hidden=True), *rest))
 
 
 def frame_below_cell(chat: Chat, typed: str | None) -> Frame:

@@ -117,7 +117,7 @@ class _Layout:
                 yield PlacedEntry(entry, parent, after, is_finished, sum(map(_is_call, children)), is_folded)
                 yield from self.placed(entry.id)
             elif entry.id in self._beside_request:
-                yield PlacedEntry(replace(entry, asked=True), parent, after, is_finished)
+                yield PlacedEntry(replace(entry, is_hidden=True), parent, after, is_finished)
             else:
                 yield PlacedEntry(entry, parent, after, is_finished, decision=self._decisions.get(entry.id))
             after = entry.id
@@ -139,7 +139,7 @@ class _Layout:
         origin = None
         precedes_answer = False
         for entry in reversed(entries):
-            joins_next_call = entry.asked or (precedes_answer and _is_remark(entry))
+            joins_next_call = entry.is_hidden or (precedes_answer and _is_remark(entry))
             if not self._is_finished(entry):
                 origin = None
             elif _is_call(entry):
@@ -161,7 +161,7 @@ class _Layout:
         return self._has_only_routine(entry)
 
     def _has_only_routine(self, entry: Entry) -> bool:
-        return all(child.asked or self._is_routine(child) for child in self._children.get(entry.id, ()))
+        return all(child.is_hidden or self._is_routine(child) for child in self._children.get(entry.id, ()))
 
 
 def _decisions(entries: Sequence[Entry]) -> dict[str, Entry]:
@@ -169,7 +169,7 @@ def _decisions(entries: Sequence[Entry]) -> dict[str, Entry]:
     requests: dict[tuple[str | None, str], str] = {}
     decisions: dict[str, Entry] = {}
     for entry in entries:
-        if entry.approval is None or entry.asked:
+        if entry.approval is None or entry.is_hidden:
             continue
         key = (entry.parent, entry.approval)
         if entry.kind == "question":
@@ -180,7 +180,7 @@ def _decisions(entries: Sequence[Entry]) -> dict[str, Entry]:
 
 
 def _is_call(entry: Entry) -> bool:
-    return entry.kind in ("call", "model") and not entry.asked
+    return entry.kind in ("call", "model") and not entry.is_hidden
 
 
 def _is_open(entry: Entry) -> bool:

@@ -43,8 +43,7 @@ class Entry:
         call: a call's name and arguments on one line.
         returned: its result on one line.
         error: a call's error, with the line of user code that raised it.
-        asked: whether the entry is hidden, because it is settled, or because an `Ask`, another entry or the card's cell
-            shows the same text.
+        is_hidden: whether the entry is settled, or an `Ask`, another entry or the card's cell shows the same text.
         has_figures_below: whether the call's figures follow the answer, as an entry of their own.
         fields: the HTML that replaces the `text` of a typed answer, a message with fields, or an approval.
         attachments: the HTML of the other tables and images in a message or an answer.
@@ -77,7 +76,7 @@ class Entry:
     call: str | None = None
     returned: str = ""
     error: str | None = None
-    asked: bool = False
+    is_hidden: bool = False
     has_figures_below: bool = False
     fields: str | None = None
     attachments: str | None = None

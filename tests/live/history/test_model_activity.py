@@ -216,8 +216,8 @@ def test_mistyped_model_names_are_only_in_the_timeline_once_they_are_corrected(b
     run = book.start(host(ANTHROPIC), "Which month?", cell="ask")
     run.wait()
 
-    assert [entry.kind for entry in run.chat.rows if not entry.asked] == ["person", "model", "agent"]
-    assert "tokens" in next(entry.note for entry in run.chat.rows if entry.kind == "model" and not entry.asked)
+    assert [entry.kind for entry in run.chat.rows if not entry.is_hidden] == ["person", "model", "agent"]
+    assert "tokens" in next(entry.note for entry in run.chat.rows if entry.kind == "model" and not entry.is_hidden)
     assert for_execution(run.chat.frame, "taken_up", "", tab="chat").lead == ""
     assert "failed · " in str(book.get("ask").timeline)
     assert "successfully" not in str(run.timeline)

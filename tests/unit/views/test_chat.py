@@ -494,7 +494,7 @@ def test_an_error_that_repeats_is_shown_once():
         story.add(FailedRequest(position=0, model="m", error=error, retriable=True, ms=1))
 
     def shown(*asks):
-        return [(entry.kind, entry.text) for entry in build(story.records, asks=asks).rows if not entry.asked]
+        return [(entry.kind, entry.text) for entry in build(story.records, asks=asks).rows if not entry.is_hidden]
 
     assert shown() == [("model", ""), ("note", "the server failed (6 times)")]
     assert shown(Ask("error", "agent", "Halted.", "ModelError: the server failed")) == [("model", "")]
