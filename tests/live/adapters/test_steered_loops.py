@@ -157,7 +157,7 @@ def test_a_function_that_keeps_no_history_repeats_no_effect_unasked(desk, kind):
     assert words.HISTORY_GAPS["empty"] in display.render_text(run.chat)
     message = run.inputs()[-1].request_id
     below_cell = exchanges.exchange_of(run.chat, message, typed="Make sure that I get my money.").chat
-    assert [row.asked for row in below_cell.rows if row.remark] == [False]
+    assert [row.is_hidden for row in below_cell.rows if row.remark] == [False]
 
 
 def test_a_function_that_keeps_its_history_needs_no_approval_for_a_further_effect(desk):

@@ -71,7 +71,7 @@ def test_every_front_end_marks_a_word_that_mixes_scripts_and_the_call_gets_it_un
         assert "s[е]cr" not in text
     for page in pages:
         assert re.findall("<mark.*?>(.*?)</mark>", page) == ["pаypal"]
-    assert [entry.asked for entry in run.chat.entries if entry.kind == "question"] == [True], "shown only once"
+    assert [entry.is_hidden for entry in run.chat.rows if entry.kind == "question"] == [True], "shown only once"
     run.approve("1.1")
     run.wait()
     assert f"{padding}pаypal " in run.calls().find("1.1").input["body"]
