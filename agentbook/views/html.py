@@ -101,6 +101,4 @@ def _scoped(rules: str, of: str | None) -> str:
 def _scoped_selector(selector: str) -> str:
     if selector == "&":
         return f"div.{SCOPE}"
-    if selector.startswith("@container"):
-        return selector
     return f"div.{SCOPE} {selector}"

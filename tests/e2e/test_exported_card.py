@@ -134,6 +134,7 @@ def test_the_file_has_the_chat_the_graph_and_the_panels(book, tmp_path, open_fil
     run.wait()
     page = open_file(run.export(tmp_path / "r.html"), color_scheme=scheme, viewport={"width": width, "height": 850})
     assert page.locator(".ab-figures img").evaluate("image => image.decode().then(() => image.naturalWidth)")
+    page.locator(".ab-counted > summary").click()
     page.locator(".ab-call summary", has_text="query").click()
     expect(page.get_by_role("columnheader", name="revenue")).to_be_visible()
     assert faint_texts(page.locator(".ab-card")) + out_of_reach(page) == []
@@ -236,7 +237,7 @@ def test_the_file_holds_no_text_that_a_reader_cannot_reach(book, tmp_path, open_
         file = run.export(tmp_path / "r.html")
         shown = set(re.findall("zq[a-z]+", reachable_in(open_file(file))))
         assert expected in shown
-        assert set(re.findall("zq[a-z]+", embedded_in(file))) == shown
+        assert set(re.findall("zq[a-z]+", re.sub(r"base64,[\w+/=]+", "", embedded_in(file)))) == shown
     assert "zqwithdrawn" not in talk.export(tmp_path / "r.jsonl").read_text("utf-8")
 
 

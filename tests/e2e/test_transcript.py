@@ -48,6 +48,7 @@ def test_a_region_shades_each_edge_that_hides_content_even_above_a_white_chart(b
     frame = f'<div class="ab-frame" tabindex="0" style="width:100px;height:100px;scrollbar-width:none">{chart}</div>'
     with browser.new_page() as page:
         page.set_content(figure("Chart", frame, "chat"))
+        page.add_style_tag(content=module("shell.css"))
         region = page.locator(".ab-frame")
         region.evaluate("(node, to) => node.scrollTo(to, to)", scrolled)
         region.screenshot()

@@ -46,13 +46,15 @@ def exchange_of(chat: Chat, message: str | None, typed: str | None = None) -> Ch
 
 
 def _with_title(chat: Chat, message: str, typed: str | None) -> Chat:
-    """Name a later exchange after its own message."""
+    """Name a later exchange after its own message. A run that is known by its id keeps that beside its agent."""
     read = (entry.text for entry in chat.rows if entry.request == message)
     queued = (status.text for status in chat.queue if status.id == message)
     text = " ".join(next(chain(read, queued), typed or "").split())
     if message == OPENING or not text:
         return chat
-    return replace(chat, frame=replace(chat.frame, title=sentence(text, _TITLE)))
+    frame = chat.frame
+    name = frame.title if frame.title == chat.head.run else ""
+    return replace(chat, frame=replace(frame, title=sentence(text, _TITLE), agent=words.joined(name, frame.agent)))
 
 
 def _without_message(chat: Chat, typed: str | None) -> Chat:

@@ -60,8 +60,7 @@ def test_nothing_is_loaded_and_nothing_runs() -> None:
 
 
 def test_every_rule_is_scoped() -> None:
-    css = stylesheet("chat").replace("@supports (color:rgb(from currentColor r g b)){", "")
-    css = re.sub(r"@container [^{]+\{", "", css)
+    css = stylesheet().replace("@supports (color:rgb(from currentColor r g b)){", "")
     selectors = re.findall(r"(?:^|\})([^{}]+)\{", css)
     assert len(selectors) > 20
     assert all(f".{SCOPE}" in part for rule in selectors for part in re.split(r",(?![^(]*\))", rule))
