@@ -8,6 +8,7 @@ from itertools import chain
 
 from agentbook.base import ids
 from agentbook.base.ids import CELL_REQUEST
+from agentbook.base.notices import redacted
 from agentbook.views import words
 from agentbook.views.card import Frame
 from agentbook.views.chat.asks import approval, warning, with_position
@@ -49,7 +50,7 @@ def _with_title(chat: Chat, message: str, typed: str | None) -> Chat:
     """Name a later exchange after its own message. A run that is known by its id keeps that beside its agent."""
     read = (entry.text for entry in chat.rows if entry.request == message)
     queued = (status.text for status in chat.queue if status.id == message)
-    text = " ".join(next(chain(read, queued), typed or "").split())
+    text = " ".join(next(chain(read, queued), redacted(typed or "")).split())
     if message == OPENING or not text:
         return chat
     frame = chat.frame
