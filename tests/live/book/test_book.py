@@ -153,6 +153,7 @@ class Calls:
             "start": lambda: book.start(greeter(), "other", run_id="other"),
             "map": lambda: book.map(greeter(), ["other"], name="other"),
             "evaluate": lambda: book.evaluate(greeter(), None, name="other"),
+            "export": lambda: book.export(book.map(greeter(), ["other"], name="other"), "other.html"),
             "register": lambda: book.register(greeter()),
             "resume_all": book.resume_all,
             "unregister": lambda: book.unregister(greeter()),
