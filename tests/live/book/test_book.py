@@ -8,6 +8,7 @@ import threading
 from dataclasses import replace
 from pathlib import Path
 
+import pandas as pd
 import pytest
 from support.deadlines import DEADLINE, NEVER
 from support.processes import environment, python, suspend, wait_until
@@ -149,11 +150,12 @@ class Calls:
     """Every public synchronous call of a book and a run, and whether it needs one of the book's loops."""
 
     def __init__(self, book, run):
+        results = pd.DataFrame([{"input": "hi", "output": None, "status": "completed", "error": None, "run": run.id}])
         self.book = {
             "start": lambda: book.start(greeter(), "other", run_id="other"),
             "map": lambda: book.map(greeter(), ["other"], name="other"),
             "evaluate": lambda: book.evaluate(greeter(), None, name="other"),
-            "export": lambda: book.export(book.map(greeter(), ["other"], name="other"), "other.html"),
+            "export": lambda: book.export(results, Path(book.settings.dir) / "results.html"),
             "register": lambda: book.register(greeter()),
             "resume_all": book.resume_all,
             "unregister": lambda: book.unregister(greeter()),
@@ -211,7 +213,8 @@ class Calls:
             "revision": lambda: run.revision,
             "status": lambda: run.status,
         }
-        self.all = {"open": lambda: agentbook.open(settings=book.settings), **self.book, **self.run}
+        of_run = {f"run.{name}": call for name, call in self.run.items()}
+        self.all = {"open": lambda: agentbook.open(settings=book.settings), **self.book, **of_run}
 
     async def outcomes(self):
         """What each call raises on the loop that runs this."""
