@@ -46,6 +46,10 @@ def start_kernel(folder: Path) -> Iterator[NotebookClient]:
     variables["AGENTBOOK_DURABILITY"] = "process"
     variables["IPYTHONDIR"] = str(folder / ".ipython")
     client = NotebookClient(new_notebook(), timeout=CELL_SECONDS, extra_arguments=["--log-level=ERROR"])
+    if os.name == "posix":  # on a busy machine, another process may take a TCP port before the kernel has bound it
+        manager = client.create_kernel_manager()
+        manager.transport = "ipc"
+        manager.ip = str(folder / ".kernel")
     try:
         with client.setup_kernel(cwd=str(folder), env=variables):
             execute(client, "%load_ext agentbook")
