@@ -93,6 +93,7 @@ export class Card {
   fit() {
     const grows = Boolean(this.frame?.is_finished) && !this.panes.get("chat").hidden;
     const shrinks = !grows && this.root?.classList.contains("ab-grows");
+    if (grows) this.log.measureNewest(); // or the card would grow to the height of the previous exchange first
     this.root?.classList.toggle("ab-grows", grows);
     if (shrinks && this.root.matches(":focus-within")) this.root.scrollIntoView?.({ block: "nearest" });
   }

@@ -48,6 +48,7 @@ export class Transcript {
     this.follows = true;
     this.top = 0;
     this.end = 0;
+    this.opener = undefined; // the id of the entry that opened the newest exchange when it was last measured
     this.isHandled = false; // whether the user has touched the transcript since it was last at its end
     this.root.addEventListener("scroll", () => this.scrolled());
     for (const type of ["wheel", "touchmove", "pointerdown", "keydown"]) {
@@ -97,7 +98,8 @@ export class Transcript {
   }
 
   resized() {
-    this.measureNewest();
+    // Resizing an observed element in the observer's callback is reported as an error.
+    window.requestAnimationFrame(() => this.measureNewest());
     if (this.follows) this.toEnd();
     else if (this.root.clientHeight > 0) this.follows = this.isAtEnd() && !this.list.querySelector("[open]");
   }
@@ -111,9 +113,13 @@ export class Transcript {
     const content = this.list.parentElement.getBoundingClientRect();
     const top = opening ? opening.getBoundingClientRect().top - MARGIN : content.top;
     const around = card.offsetHeight - this.root.offsetHeight;
-    const height = Math.ceil(content.bottom - top) + around + 1;
-    // Resizing an observed element in the observer's callback is reported as an error.
-    window.requestAnimationFrame(() => card.style.setProperty("--ab-newest", `${height}px`));
+    const before = card.offsetHeight;
+    card.style.setProperty("--ab-newest", `${Math.ceil(content.bottom - top) + around + 1}px`);
+    // A short exchange after a long one shrinks the card, which may then lie above the window.
+    const opener = opening?.getAttribute("data-entry");
+    const isReplaced = opener !== this.opener && card.offsetHeight < before;
+    if (isReplaced && card.matches(":focus-within")) card.scrollIntoView({ block: "nearest" });
+    this.opener = opener;
   }
 
   // Call this before the card grows. If the user was watching the end of the conversation, the page then follows it.

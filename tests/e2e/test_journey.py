@@ -69,6 +69,10 @@ MONTHS = "\n".join(
 )
 TABLE = f"| Month | West | North | East | Explanation |\n|---|--:|--:|--:|---|\n{MONTHS}"
 REPORT = f"# The year in review\n\n{TABLE}\n\n## Last year\n\n{TABLE}\n\nIn conclusion, invest in the west."
+NOTE_GROWTH = """(card) => {
+  window.heights = [];
+  new MutationObserver(() => heights.push(card.offsetHeight)).observe(card, { attributeFilter: ["class"] });
+}"""
 
 
 def calling(name, /, **arguments):
@@ -257,8 +261,10 @@ def test_a_conversation_stays_in_sight_through_a_restart_a_reload_and_a_fork(
     reader.card.wait_for()
     notebook.await_kernel()
     reader.look_at_the_card()
+    reader.card.evaluate(NOTE_GROWTH)
     reader.say("Thank you.")
     reader.sees_the_answer("You are welcome.")
+    assert page.evaluate("Math.max(...heights)") < 900, "the card grew to the height of the previous answer"
     expect(notebook.saved_chat(TURN)).to_contain_text("You are welcome.")
 
     reader.press("Edit and fork")
