@@ -1,4 +1,4 @@
-"""The workload `tries`: an original, its check, and a try that reuses its replies and effects, in one book."""
+"""The workloads `tries` and `cell`: an original, its check, and a try that reuses its replies and effects."""
 
 from __future__ import annotations
 
@@ -54,4 +54,18 @@ def try_seconds(folder: Path, turns: Sequence[int], rounds: int) -> dict[int, di
                     if number:
                         values.append(time.perf_counter() - started)
                     assert {call.is_copied for call in run.calls() if call.name != "look_up"} == {name == "try"}
+    return seconds
+
+
+def cell_seconds(folder: Path, turns: int, rounds: int) -> dict[str, list[float]]:
+    """Return this process's CPU seconds for runs with ``cell=`` and with ``run_id=``. A first round warms up."""
+    seconds: dict[str, list[float]] = {"cell": [], "run_id": []}
+    agent = _agent(version=0)
+    with agentbook.open(dir=folder) as book:
+        for number in range(rounds + 1):
+            for option, values in seconds.items():
+                started = time.process_time()
+                book.start(agent, turns, **{option: f"{option}-{number}"}).wait()
+                if number:
+                    values.append(time.process_time() - started)
     return seconds

@@ -13,10 +13,11 @@ from itertools import product
 from pathlib import Path
 from statistics import mean, median
 
+from bench import waits
 from bench.front_end import card_latencies, cell_latencies, lags, timeline_latencies
 from bench.processes import Bench, Peer
 from bench.state import state_figures
-from bench.tries import try_seconds
+from bench.tries import cell_seconds, try_seconds
 from bench.volume import batch_seconds, calls_seconds
 
 ROOT = Path(__file__).parents[2]
@@ -383,6 +384,61 @@ def _computed(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
+def _over(unit: str, values: Sequence[float], others: Sequence[float], of: str) -> Figures:
+    return Figures(unit, values, median(values) / median(others), of)
+
+
+def follow_up(folder: Path, early: int, late: int, around: int) -> dict[str, Figures]:
+    """A late ``%%followup`` cell over an early one, in CPU time and in bytes to the browser."""
+    costs = waits.follow_up_costs(folder, (early, late), around)
+    seconds = {number: [cost.seconds for cost in found] for number, found in costs.items()}
+    sent = {number: [cost.sent / 1e3 for cost in found] for number, found in costs.items()}
+    return {
+        f"follow_up_{late}": _over("CPU s", seconds[late], seconds[early], f"follow-up {early}"),
+        f"follow_up_{late}_sent": _over("kB to the browser", sent[late], sent[early], f"follow-up {early}"),
+    }
+
+
+def run_all(folder: Path, short: int, long: int, rounds: int) -> dict[str, Figures]:
+    """An unchanged Run All of many ``%%followup`` cells, over that of a few."""
+    few = waits.run_all_seconds(folder / "short", short, rounds)
+    many = waits.run_all_seconds(folder / "long", long, rounds)
+    return {f"run_all_{long}": _over("CPU s", many, few, f"{short} cells")}
+
+
+def table(folder: Path, megabytes: float, rounds: int) -> dict[str, Figures]:
+    """The first turn over a large table, beside its way through Parquet, and a follow-up that does not use it."""
+    seconds = waits.table_seconds(folder, megabytes, rounds)
+    return {
+        "table_first_turn": _over("CPU s", seconds["first"], seconds["parquet"], "Parquet"),
+        "table_follow_up": _over("CPU s", seconds["large"], seconds["small"], "a small table"),
+    }
+
+
+def export(folder: Path, short: int, long: int, rounds: int) -> dict[str, Figures]:
+    """The HTML export of a long run, over that of a short one."""
+    seconds = waits.export_seconds(folder, (short, long), rounds)
+    return {f"export_{long}": _over("CPU s", seconds[long], seconds[short], f"{short} calls")}
+
+
+def load_ext(folder: Path, rounds: int) -> dict[str, Figures]:
+    """``%load_ext agentbook``, over importing anywidget, pydantic and nats."""
+    seconds = waits.extension_seconds(folder, rounds)
+    return {"load_ext": _over("CPU s", seconds["extension"], seconds["libraries"], "three libraries")}
+
+
+def edits(folder: Path, megabytes: float, tries: int) -> dict[str, Figures]:
+    """The size of the store after many tries of a cell that filters a table, over its size after the first."""
+    first, *_, last = [size / 1e6 for size in waits.edits_bytes(folder, megabytes, tries - 1)]
+    return {f"edits_{tries}_tries": _over("MB on disk", [last], [first], "try 1")}
+
+
+def cell(folder: Path, turns: int, rounds: int) -> dict[str, Figures]:
+    """A run that can have tries, as that of a ``%%turn`` cell can, over a run with an id of its own."""
+    seconds = cell_seconds(folder, turns, rounds)
+    return {f"cell_{turns}_turns": _over("CPU s", seconds["cell"], seconds["run_id"], "run_id=")}
+
+
 def _bytes(folder: Path) -> int:
     time.sleep(0.1)  # the server writes its indexes a moment later
     return sum(file.stat().st_size for file in folder.rglob("*.blk"))
@@ -414,6 +470,13 @@ WORKLOADS = {
         timeline,
         calls,
         batch,
+        follow_up,
+        run_all,
+        table,
+        export,
+        load_ext,
+        edits,
+        cell,
     )
 }
 
@@ -439,6 +502,13 @@ QUICK: dict[str, dict] = {
     "tries": {"turns": (3, 46), "rounds": 3},
     "state": {"rows": 100_000, "rounds": 1},
     "timeline": {"calls": 2000, "records": 1000, "rounds": 1},
+    "follow_up": {"early": 5, "late": 30, "around": 1},
+    "run_all": {"short": 5, "long": 20, "rounds": 1},
+    "table": {"megabytes": 10, "rounds": 1},
+    "export": {"short": 50, "long": 200, "rounds": 1},
+    "load_ext": {"rounds": 1},
+    "edits": {"megabytes": 5, "tries": 10},
+    "cell": {"turns": 20, "rounds": 9},
 }
 
 FULL: dict[str, dict] = {
@@ -465,4 +535,11 @@ FULL: dict[str, dict] = {
     "tries": {"turns": (3, 46), "rounds": 15},
     "state": {"rows": 1_000_000, "rounds": 5},
     "timeline": {"calls": 10_000, "records": 1000, "rounds": 3},
+    "follow_up": {"early": 5, "late": 100, "around": 2},
+    "run_all": {"short": 10, "long": 40, "rounds": 3},
+    "table": {"megabytes": 100, "rounds": 3},
+    "export": {"short": 50, "long": 200, "rounds": 3},
+    "load_ext": {"rounds": 5},
+    "edits": {"megabytes": 50, "tries": 20},
+    "cell": {"turns": 20, "rounds": 41},
 }

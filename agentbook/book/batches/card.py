@@ -533,7 +533,7 @@ def _output_cell(row: BatchRow, replaced: BatchRow | None) -> _Cell:
 
 
 def _readable_change(value: object, earlier: object) -> _Cell | None:
-    """Return the cell of a changed field without marks and brackets; None if that would hide some of the change."""
+    """Return the cell of a changed field without marks and brackets; None if it is long, or only they changed."""
     old, new = _readable(earlier), _readable(value)
     is_whole = max(len(_literal(earlier)), len(_literal(value))) <= 2 * _LONGEST
     return _Cell(new, was=old) if is_whole and old != new else None
