@@ -29,6 +29,7 @@ from agentbook.book.commands import operations
 from agentbook.book.reading import event_stream
 from agentbook.book.reading.outcome import until, until_done_or_asking
 from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, approval_id, key_of_approval
+from agentbook.durable.journal.payloads import unspilled
 from agentbook.durable.runs import inputs, storage
 from agentbook.durable.runs.snapshots import AGENT_STEP
 from agentbook.gateway import bodies, resources
@@ -129,10 +130,11 @@ class _Thread:
         self._state = state
         if state.agent != self._agent:
             raise Refused(409, "run_conflict", f"Thread {self.run} belongs to {state.agent}, not to {self._agent}.")
-        stored = await self._book.core.service.acall(
-            inputs.received(self._book.core.connection, self.run, state.step.name)
-        )
-        self._received = {id_: codec.plain(content) for id_, content in stored.items()}
+        core = self._book.core
+        stored = await core.service.acall(inputs.received(core.connection, self.run, state.step.name))
+        self._received = {}
+        for id_, content in stored.items():
+            self._received[id_] = codec.plain(await core.service.acall(unspilled(core.connection, self.run, content)))
         first = state.labels.get(_FIRST_MESSAGE_LABEL)
         if first:
             self._received[first] = state.input

@@ -16,7 +16,8 @@ from agentbook.durable.journal.approval_requests import (
     subject_of_approval,
 )
 from agentbook.durable.journal.payloads import filled
-from agentbook.durable.journal.reader import read_journal
+from agentbook.durable.journal.reader import RecentReads, look_at_journal, read_journal
+from agentbook.durable.journal.records import Record
 from agentbook.durable.journal.saga_compensation import CallName, CallToUndo, RollbackSummary, summarize
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import Waiting, by_position
@@ -28,6 +29,8 @@ from agentbook.jetstream.client.connection import Connection
 
 # The layers that write this advice know only the current turn, and a position depends on the whole journal.
 _RESOLVE_ADVICE = re.compile(r"book\.get\('(?P<run>[\w~-]{1,500})'\)\.resolve\('(?P<key>[^'\\]+)'")
+
+_histories = RecentReads[str, tuple[Record | None, History]]()
 
 
 async def key_at(connection: Connection, run: str, typed: str) -> str:
@@ -139,18 +142,40 @@ async def _read_calls(connection: Connection, run: str) -> list[Call]:
 
 
 async def read_histories(
-    connection: Connection, snapshot: RunSnapshot, *, large_values: bool = False
+    connection: Connection, snapshot: RunSnapshot, *, large_values: bool = False, shared: bool = False
 ) -> tuple[list[History], list[Call]]:
-    """Read the journals of a run and of its sub-agents. Return their histories, the run's first, and all calls."""
+    """Read the journals of a run and of its sub-agents. Return their histories, the run's first, and all calls.
+
+    Args:
+        shared: extend the histories that the previous such call has returned, which have their large values. Do not
+            change them, and expect them to grow at any await.
+    """
     run = snapshot.run
     histories: dict[str, History] = {}
     runs = [run]
     for member in runs:  # the list grows during the loop
         if member not in histories:
             step = snapshot.step_name if member == run else AGENT_STEP
-            records = await read_journal(connection, member, step)
-            if large_values:
-                records = [await filled(connection, record) for record in records]
-            histories[member] = History(records)
+            if shared:
+                histories[member] = await _shared_history(connection, member, step)
+            else:
+                records = await read_journal(connection, member, step)
+                if large_values:
+                    records = [await filled(connection, record) for record in records]
+                histories[member] = History(records)
             runs += [call.child for call in histories[member].calls if call.child]
     return list(histories.values()), recorded_calls(histories[run], histories.get)
+
+
+async def _shared_history(connection: Connection, run: str, step: str) -> History:
+    records = await look_at_journal(connection, run, step)
+    first = records[0] if records else None
+    cache = _histories.of(connection, run)
+    if run not in cache or cache[run][0] is not first:
+        cache[run] = first, History()
+    _, history = cache[run]
+    for stored in records[len(history.events) :]:
+        record = await filled(connection, stored)
+        if record.seq not in history.records:  # otherwise another task has added it
+            history.add(record)
+    return history

@@ -42,7 +42,7 @@ class CellAgent:
     fault: Fault | None = None
     verdict: CheckResult = field(default_factory=CheckResult)
 
-    def why_outdated(self, run: RunSnapshot, message: Message) -> list[str]:
+    def why_outdated(self, run: RunSnapshot, message: Message, *, in_run_all: bool = False) -> list[str]:
         """Return why a message needs a new try. If the run first resumes with an edit, say so."""
         core = self.book.core
         changes = core.service.call(tries.why_outdated, core, run, self.code, message)
@@ -54,7 +54,7 @@ class CellAgent:
         if self.code.reread:
             echo(f"Run {run.run} is running or halted, so --reread has no effect. Run the cell again later.")
         with interruptible("The check was interrupted, and the run is unchanged. To skip it, add --keep."):
-            self.verdict = core.service.call(check, core, now, self.code, message.request_id)
+            self.verdict = core.service.call(check, core, now, self.code, message.request_id, in_run_all=in_run_all)
         return list(self.verdict.changes)
 
     def skip_check(self, run: RunSnapshot, message: str) -> None:

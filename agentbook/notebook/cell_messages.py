@@ -17,15 +17,17 @@ from agentbook.base.ids import CELL_REQUEST, OPENING, try_number
 from agentbook.base.notices import echo
 from agentbook.book import Book, Run, tries
 from agentbook.book.run import snapshot_of
+from agentbook.book.runtime.core import Core
 from agentbook.book.runtime.definitions import variables_named
 from agentbook.book.runtime.notebook_origin import acting_for, here, whose
 from agentbook.book.tries import CurrentCode, Message
 from agentbook.durable.calls.rereads import Checked
 from agentbook.durable.journal.error_locations import warn
+from agentbook.durable.journal.payloads import unspilled
+from agentbook.durable.journal.records import InputPlaced
 from agentbook.durable.runs import control, inputs
 from agentbook.durable.runs.snapshots import RunSnapshot
-from agentbook.history.calls import Call
-from agentbook.history.exchanges import is_follow_up
+from agentbook.history.stored_calls import read_histories
 from agentbook.notebook.cell_agent import CellAgent
 from agentbook.notebook.cell_requests import CellRequest, conversations, plain_id, repeated_id
 from agentbook.notebook.widgets import RunCard
@@ -44,6 +46,7 @@ class _Received:
     """The messages that cells have sent to a run, by request id.
 
     Attributes:
+        contents: as from `inputs.received`.
         read: the follow-ups that the run has read, in order. `queued` are the others, except withdrawn ones.
     """
 
@@ -56,7 +59,7 @@ class _Received:
         core = run.book.core
         step = snapshot_of(run).step_name
         stored = core.service.call(inputs.listed, core.connection, run.id, step)
-        read = [call.key for call in _calls_after(run, OPENING) if is_follow_up(call)]
+        read = [placed.request_id for placed in _read_after(run, OPENING) if placed.mode == "follow_up"]
         sent = [item.request_id for item in stored if item.mode == "follow_up" and item.state != "withdrawn"]
         queued = [message for message in sent if message not in read]
         contents = core.service.call(inputs.received, core.connection, run.id, step)
@@ -117,9 +120,8 @@ class CellMessage:
     def send(self) -> RunCard:
         """Send the message, and return its card."""
         if self.mode == "follow_up" and not self.request.history(self.run.id):
-            found = self.run.book.core.kept_reads.get(self.run.id, {}).values()
-            tools = {*chain(*found), *(call.name for call in self.run.calls() if call.kept)}
-            for tool in sorted(tools):
+            core = self.run.book.core
+            for tool in sorted(core.service.call(_outdated_reads, core, snapshot_of(self.run))):
                 warn(f"This message continues from an answer whose result of `{tool}` is out of date. Update that one.")
         return self._send(repeated_id(self._id) if self.rerun == "again" else self._id)
 
@@ -163,7 +165,11 @@ class CellMessage:
         return None
 
     def _is_edited(self, recorded: str, received: _Received) -> bool:
-        return differs(self.run.book, self.content, received.contents[recorded])
+        return differs(self.run.book, self.content, self._content_of(recorded, received))
+
+    def _content_of(self, message: str, received: _Received) -> JsonValue:
+        core = self.run.book.core
+        return core.service.call(unspilled, core.connection, self.run.id, received.contents[message])
 
     def _report_if_edited(self, recorded: str, received: _Received) -> None:
         if self.rerun != "keep" and self._is_edited(recorded, received):
@@ -183,7 +189,7 @@ class CellMessage:
         run = snapshot_of(self.run)
         if recorded in received.read or is_edited:
             message = Message(self.content, self._id, recorded) if is_edited else Message(self.content, recorded)
-            changes = agent.why_outdated(run, message)
+            changes = agent.why_outdated(run, message, in_run_all=conversations.has_seen_cells_above(run.run))
             if changes:
                 return self._in_place_of(recorded, received, changes)
         else:
@@ -240,7 +246,8 @@ class CellMessage:
                 for message in queue if keeps_it else queue[1:]:
                     if message == without:
                         continue
-                    self.run.follow_up(codec.Encoded(received.contents[message]), request_id=repeated_id(message))
+                    content = codec.Encoded(self._content_of(message, received))
+                    self.run.follow_up(content, request_id=repeated_id(message))
                 return card
         agent = self.agent
         assert agent is not None
@@ -310,6 +317,15 @@ def _has_reached_its_message(run: Run) -> bool:
     return has_received()
 
 
+async def _outdated_reads(core: Core, run: RunSnapshot) -> set[str]:
+    """Return the tools whose results a check or a try has kept, although they differ now."""
+    tools = set(chain(*core.kept_reads.get(run.run, {}).values()))
+    if run.fork or (run.as_try and run.as_try.ledger):
+        _, calls = await read_histories(core.connection, run, shared=True)
+        tools.update(call.name for call in calls if call.kept)
+    return tools
+
+
 def _of_cells(messages: Sequence[str]) -> list[str]:
     return [message for message in messages if message.startswith(CELL_REQUEST)]
 
@@ -337,7 +353,8 @@ def continue_here(run: Run, *, even_if_halted: bool = False) -> None:
 
 def has_moved_on(run: Run, message: str) -> bool:
     """Return whether a run has read another cell's follow-up after this message."""
-    return any(is_follow_up(call) and call.key.startswith(CELL_REQUEST) for call in _calls_after(run, message))
+    later = _read_after(run, message)
+    return any(placed.mode == "follow_up" and placed.request_id.startswith(CELL_REQUEST) for placed in later)
 
 
 def has_later_message(run: Run, message: str) -> bool:
@@ -346,11 +363,13 @@ def has_later_message(run: Run, message: str) -> bool:
     return bool(follow_ups) and follow_ups[-1] != message
 
 
-def _calls_after(run: Run, message: str) -> list[Call]:
-    calls = [call for call in run.calls() if call.parent is None]
+def _read_after(run: Run, message: str) -> list[InputPlaced]:
+    core = run.book.core
+    records = core.service.call(inputs.messages_and_answers, core.connection, run.id, snapshot_of(run).step_name)
+    read = [record for record in records if isinstance(record, InputPlaced)]
     if message == OPENING:
-        return calls
-    keys = [call.key for call in calls]
-    if message in keys:
-        return calls[keys.index(message) + 1 :]
+        return read
+    ids = [placed.request_id for placed in read]
+    if message in ids:
+        return read[ids.index(message) + 1 :]
     return []

@@ -10,12 +10,14 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import pairwise
 from typing import Any
 
 from pydantic import JsonValue
 
 from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.worker.attempt import attempt
+from agentbook.agents.worker.registry import registration_of
 from agentbook.agents.worker.sub_agents import ChildRuns
 from agentbook.base import codec
 from agentbook.base.errors import CancelSignal, ModelError, Signal
@@ -55,25 +57,36 @@ class Recorded:
     Attributes:
         original: all its calls. Those before the exchange are copied by place, as before the point of a fork.
         calls: the calls of the exchange that `original` has, by their places.
+        following: the next cell's message, if any.
+        size: the number of its records.
     """
 
     def __init__(self, histories: Sequence[History], calls: Sequence[Call], message: str) -> None:
-        exchange = by_message(calls)[message]
+        self._exchanges = by_message(calls)
+        exchange = self._exchanges[message]
         placed = None if message == OPENING else exchange[0].events[0].record
         if isinstance(placed, InputPlaced):
             self.original = originals.original_of(histories, exchange[0], [originals.message_of(placed)])
         else:
             self.original = originals.original_of(histories, None, [])
-        self.calls = {originals.place_of_call(call): call for call in exchange}
-        self.asking = asking_calls(exchange)
         self.effects = effects_in(calls)
         self._all = {originals.place_of_call(call): call for call in calls}
-        requests = [event for call in exchange if call.kind == "model" for event in call.events]
-        self.failed_models = {event.name for event in requests if event.error}
-        self.failed_models -= {event.name for event in requests if event.kind == "returned"}
         records = [event.record for history in histories for event in history.events]
         self.commits = {(it.run, it.iteration): it for it in records if isinstance(it, Commit)}
         self.hook_results = {(it.run, it.iteration): it.value for it in records if isinstance(it, HistoryEdited)}
+        self.size = len(records)
+        self.turn_to(message)
+
+    def turn_to(self, message: str) -> None:
+        """Choose the exchange that is checked."""
+        exchange = self._exchanges[message]
+        self.calls = {originals.place_of_call(call): call for call in exchange}
+        self.asking = asking_calls(exchange)
+        requests = [event for call in exchange if call.kind == "model" for event in call.events]
+        self.failed_models = {event.name for event in requests if event.error}
+        self.failed_models -= {event.name for event in requests if event.kind == "returned"}
+        following = dict(pairwise(self._exchanges)).get(message)
+        self.following = None if following is None else self._exchanges[following][0]
 
     def other_sides(self, read: OriginalCall) -> list[OriginalCall]:
         """Return the equal calls that an effect separates from a read."""
@@ -86,7 +99,7 @@ class Recorded:
 
 
 class Check(DryRun):
-    """One check. Use it on the user loop.
+    """The check of one exchange, and perhaps then of the next. Use it on the user loop.
 
     Args:
         reads: False takes the reads from the journal too, and so compares only requests and answers.
@@ -111,19 +124,33 @@ class Check(DryRun):
         first = RunSnapshot(**fields, driver="parent", created=now_of(live), step=step, as_try=Try())
         super().__init__(Overlay(live), redactor, first, agent)
         self.earlier.copier = partial(_CheckInterceptor, self)
+        self.agent = agent
         self.past = past
         self.reads = reads
+        self.has_reached_exchange = not past.original.path
+        self._has_read_following = False
+        self._has_held = asyncio.Event()
+        self._clear_findings()
+
+    def turn_to_following(self, agent: BaseAgent) -> None:
+        """After an exchange without a difference, let `execute` continue with the next one."""
+        assert self.past.following is not None, "the run has another message"
+        self.past.turn_to(self.past.following.key)
+        self.agent = agent
+        self._registration = registration_of(agent)
+        self.has_reached_exchange = self._has_read_following
+        self._clear_findings()
+
+    def _clear_findings(self) -> None:
         self.read: dict[str, Finding | None] = {}
         self.not_run: dict[str, WhyNotRun] = {}
         self.fresh: list[OriginalCall] = []
-        self.has_reached_exchange = not past.original.path
         self.difference = ""
         self.unmatched = ""
         self.edited: list[str] = []
         self.failure = ""
         self.matches: dict[str, OriginalCall] = {}
         self.permitted: set[str] = set()
-        self._has_held = asyncio.Event()
 
     @property
     def changed(self) -> list[str]:
@@ -141,7 +168,8 @@ class Check(DryRun):
                 last = await storage.last_record(self._connection, self.run.run, self.run.step_name)
                 if not isinstance(last, Commit) or not last.advancing:
                     break
-                if last.action == "complete" or last.wait is not None:
+                self._has_read_following = self.past.following is not None and self.past.following.key in last.inputs
+                if last.action == "complete" or last.wait is not None or self._has_read_following:
                     self.difference = await self._other_answer(last)
                     return
                 self.run = await runs.begin(self.run)
@@ -283,15 +311,23 @@ class _CheckInterceptor(Copier):
         return use_of(recorded)
 
     def inputs(self, where: str, *, diverged: bool) -> list[dict[str, Any]]:
-        """Return the messages that were read at a place, unless the exchange of another cell starts there."""
+        """Return the messages that were read at a place, unless the first turn of another cell starts there."""
         original = self._original
         indexes = original.by_signature.get(("input", journal_of(self._run), where), ())
         is_own = any(original.calls[index].place in self._past.calls for index in indexes)
-        if not is_own:
+        if not (is_own or self._is_read_with_answer(where)):
             return super().inputs(where, diverged=True)
-        self._check.has_reached_exchange = True
+        self._check.has_reached_exchange |= is_own
         messages: list[Any] = [original.calls[index].value for index in indexes]
         return [{**message, "content": codec.Encoded(message["content"])} for message in messages]
+
+    def _is_read_with_answer(self, where: str) -> bool:
+        """Return True where an `Agent` has read the next cell's queued message, in the turn of its answer."""
+        following = self._past.following
+        placed = following and following.events[0].record
+        if not isinstance(placed, InputPlaced) or placed.run != self._run or placed.position == 0:
+            return False
+        return where == originals.input_place(placed.iteration, placed.position, None)
 
     def copied_changes(self, key: str) -> dict[str, JsonValue]:
         found = self._check.matches.get(place_of(self._run, "tool", key))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import re
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
@@ -33,14 +32,14 @@ from agentbook.durable.journal.check import CheckReport, combined
 from agentbook.durable.journal.effect_ledger import audit_keys
 from agentbook.durable.journal.error_locations import place_in_user_code
 from agentbook.durable.journal.payloads import filled
-from agentbook.durable.journal.reader import FoldCache, audit, read_fold, read_journal
+from agentbook.durable.journal.reader import FoldCache, audit, read_fold
 from agentbook.durable.journal.records import Commit, InputPlaced, Record, Wait
 from agentbook.durable.journal.saga_compensation import report_of
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in, usage_below
 from agentbook.durable.runs.control import refuse_suspended
 from agentbook.durable.runs.dispatching import halts_of, raise_at_bound
-from agentbook.durable.runs.inputs import queued
+from agentbook.durable.runs.inputs import messages_and_answers, queued
 from agentbook.durable.runs.liveness import missing_version, needs_caller
 from agentbook.durable.runs.pending import Waiting, asked_by, questions_of, waiting_in
 from agentbook.durable.runs.snapshots import RunSnapshot
@@ -59,8 +58,6 @@ _STORED_SECONDS = 0.02
 
 _POLLS_PER_SECOND = 50
 """The total polling rate for all waits in a process, so that many waits do not keep it busy."""
-
-_MESSAGE_OR_ANSWER = re.compile(rb'"(input\.placed|answered|complete)"')
 
 _waiting: set[asyncio.Event] = set()
 
@@ -268,7 +265,7 @@ async def answer_to(
     accepted = snapshot.step.accepted_seq
     if accepted is None or snapshot.status == "purged":
         return None
-    records = await read_journal(connection, run, snapshot.step_name, matching=_MESSAGE_OR_ANSWER)
+    records = await messages_and_answers(connection, run, snapshot.step_name)
     placed = [record for record in records if isinstance(record, InputPlaced) and record.request_id in messages]
     if not skips_unread and set(messages) - {OPENING, *(record.request_id for record in placed)}:
         return None

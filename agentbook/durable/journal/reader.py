@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Sequence
 from typing import Generic, TypeVar
 from weakref import WeakKeyDictionary
 
 from pydantic_core import from_json
 
 from agentbook.base.errors import JournalError, JournalTruncated, RunEnded
+from agentbook.base.ids import root_of
 from agentbook.durable.journal import fold_cache
 from agentbook.durable.journal.check import CheckReport, Violation, check
 from agentbook.durable.journal.checkpoints import records_used_by
@@ -50,6 +52,7 @@ _DECODE_BATCH = 500
 
 _CACHED_RUNS = 256
 _CACHED_WAITING = 32
+_CACHED_RECENT = 8
 _KEPT = (Commit, StepValue, StepError, Answer, Resolution)
 """Records whose values are still needed after their turn has ended."""
 
@@ -107,6 +110,24 @@ class FoldCache(RunCache[tuple[str, str], Fold]):
         if isinstance(last, Commit) and last.seq == commit and last.action == "continue":
             return self.take(run, step, last.seq)
         return None
+
+
+class RecentReads(Generic[K, V]):
+    """What each connection has read of its most recent runs, so that a conversation is not read for every message."""
+
+    def __init__(self) -> None:
+        self._caches = WeakKeyDictionary[Connection, RunCache[tuple[str, str], dict[K, V]]]()
+
+    def of(self, connection: Connection, run: str) -> dict[K, V]:
+        """Return the entries of a run and its sub-agents. A server that has restarted may have lost what was read."""
+        cache = self._caches.setdefault(connection, RunCache(_CACHED_RECENT))
+        key = (connection.server_instance, root_of(run))
+        entries = cache.pop(key) or {}
+        cache.put(key, entries, waits=False)
+        return entries
+
+
+_journals = RecentReads[object, tuple[Sequence[Record], Stored]]()
 
 
 async def read_fold(
@@ -196,6 +217,31 @@ async def read_journal(
     if matching is not None:
         stored = [message for message in stored if matching.search(message.data)]
     return await _decoded(stored)
+
+
+async def look_at_journal(
+    connection: Connection, run: str, step: str, matching: re.Pattern[bytes] | None = None
+) -> Sequence[Record]:
+    """Like `read_journal`, but download only the new records. The others are the objects that it returned before."""
+    subject = connection.names.journal(run, step)
+    tail = await connection.last(JOURNAL, subject)
+    if tail is None:
+        return []
+    cache = _journals.of(connection, run)
+    records, last = cache.get((subject, matching), ((), None))
+    rest: list[Stored] = []
+    if last is not None and last.seq <= tail.seq:
+        rest = [tail] if last.seq == tail.seq else await _read(connection, subject, tail, last.seq)
+    if last is not None and rest and rest[0].data == last.data:
+        del rest[0]
+    else:  # the run may have been purged
+        records = ()
+        rest = await _read(connection, subject, tail, 1)
+    new = [stored for stored in rest if matching is None or matching.search(stored.data)]
+    records = (*records, *await _decoded(new))
+    if not isinstance(decode(tail.data, tail.seq), Purged):  # which is written before the other records are removed
+        cache[subject, matching] = records, tail
+    return records
 
 
 async def read_stored(connection: Connection, subject: str, start: int = 1, limit: int | None = None) -> list[Stored]:

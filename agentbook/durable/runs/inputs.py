@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Literal, NamedTuple, cast, get_args
@@ -48,8 +48,8 @@ from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.payloads import spilled, unspilled
-from agentbook.durable.journal.reader import look_at_fold, read_journal
-from agentbook.durable.journal.records import InputPlaced, StepRuling, timestamp
+from agentbook.durable.journal.reader import RecentReads, look_at_fold, look_at_journal
+from agentbook.durable.journal.records import InputPlaced, Record, StepRuling, timestamp
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.redaction_notices import announce, redactions_of
 from agentbook.durable.journal.resolutions import rule
@@ -93,6 +93,8 @@ _POLL_SECONDS = 1.0
 
 _STORED_SECONDS = 0.02
 """Delay after a notification, which can arrive just before the state is stored."""
+
+_MESSAGE_OR_ANSWER = re.compile(rb'"(input\.placed|answered|complete)"')
 
 
 class StoredInput(BaseModel):
@@ -170,6 +172,9 @@ class StoredInput(BaseModel):
                 location = ".".join(map(str, problem["loc"]))
                 problems.append(f"{location}: {problem['msg']}")
             raise JournalError(f"Message {seq} is not an input: {'; '.join(problems)}") from None
+
+
+_listings = RecentReads[str, dict[str, StoredInput]]()
 
 
 async def submit(
@@ -294,13 +299,29 @@ async def listed(connection: Connection, run: str, step: str, *, rare: bool = Fa
         newest = await connection.last(INPUTS, subject, rare=rare)
         if newest is None:
             return []
-        # A killed server may not have deleted an input's earlier state, so only the last one counts.
-        latest = {stored.subject: stored async for stored in connection.read(INPUTS, subject)}
-        found = [_read(stored) for stored in latest.values()]
+        found = await _latest_states(connection, run, subject, newest.seq)
         if max((item.seq for item in found), default=0) >= newest.seq:
             return sorted(found, key=lambda item: item.order)
         await asyncio.sleep(pause)
     raise JournalUnavailable(f"Cannot read all inputs of run {run}: a replica is lagging. Try again.")
+
+
+async def _latest_states(connection: Connection, run: str, subject: str, newest: int) -> Collection[StoredInput]:
+    """Return the inputs on a subject. Only those that have changed since the previous call are downloaded."""
+    cache = _listings.of(connection, run)
+    latest = dict(cache.get(subject, {}))
+    known = max((item.seq for item in latest.values()), default=0)
+    if known < newest:
+        # A killed server may not have deleted an input's earlier state, so only the last one counts.
+        async for stored in connection.read(INPUTS, subject, start=known + 1):
+            latest[stored.subject] = _read(stored)
+    oldest = min((item.seq for item in latest.values()), default=newest)
+    # A purge removes all inputs, and the oldest one expires first.
+    if known > newest or (oldest <= known and await connection.at(INPUTS, oldest) is None):
+        cache.pop(subject, None)
+        return await _latest_states(connection, run, subject, newest)
+    cache[subject] = latest
+    return latest.values()
 
 
 async def unread(connection: Connection, run: str, step: str) -> list[StoredInput]:
@@ -318,12 +339,16 @@ async def unread(connection: Connection, run: str, step: str) -> list[StoredInpu
 
 
 async def received(connection: Connection, run: str, step: str) -> dict[str, JsonValue]:
-    """Return the content of every message to a run, by request id. The journal has those that have expired."""
+    """Return the `StoredInput.content` of every message to a run, by request id. The journal has the expired ones."""
     stored = await listed(connection, run, step)
-    records = await read_journal(connection, run, step, matching=re.compile(rb'"input\.placed"'))
+    records = await messages_and_answers(connection, run, step)
     found = [*stored, *(record for record in records if isinstance(record, InputPlaced))]
-    contents = {item.request_id: item.content for item in found if item.mode in MODES}
-    return {id_: await unspilled(connection, run, content) for id_, content in contents.items()}
+    return {item.request_id: item.content for item in found if item.mode in MODES}
+
+
+async def messages_and_answers(connection: Connection, run: str, step: str) -> Sequence[Record]:
+    """Return the records of the inputs that a run has read and of its answers, and perhaps some others."""
+    return await look_at_journal(connection, run, step, _MESSAGE_OR_ANSWER)
 
 
 async def withdraw(connection: Connection, run: str, step: str | None, request_id: str, *, by: str = "") -> StoredInput:

@@ -6,6 +6,7 @@ import sys
 import threading
 from pathlib import Path
 
+import pydantic_ai
 import pytest
 from providers.script import Answer, Call
 from pydantic import BaseModel, field_validator
@@ -31,9 +32,13 @@ from agentbook.base.ids import CELL_REQUEST, OPENING
 from agentbook.base.wrappers import wrap_foreign
 from agentbook.book.checking import check
 from agentbook.book.tries import CurrentCode, Message, next_try
+from agentbook.durable.runs import inputs
+from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.streams import INPUTS, JOURNAL, PAYLOADS, RUNS
+from agentbook.reuse.check import Check
 
 data: dict[str, object] = {}
+may_answer = threading.Event()
 routes = pytest.mark.parametrize("agent", [planned_agent, planned_pydantic_agent], ids=["Agent", "Pydantic AI"])
 
 
@@ -67,11 +72,11 @@ def answer(book, what, **options):
     return start(book, what, **options).wait(DEADLINE)
 
 
-def verdict(book, run, what, message=OPENING):
+def verdict(book, run, what, message=OPENING, **options):
     core = book.core
     log.clear()
     code = CurrentCode.of(wrap_foreign(what))
-    return core.service.call(check, core, core.snapshot_of(run.id), code, message)
+    return core.service.call(check, core, core.snapshot_of(run.id), code, message, **options)
 
 
 def last_writes(book) -> list[int]:
@@ -468,3 +473,94 @@ def test_a_try_from_a_follow_up_warns_that_it_keeps_the_old_initial_values(book)
 
     with pytest.warns(AgentbookWarning, match="does not use your changed table"):
         book.core.service.call(next_try, book.core, run.id, code, ["result read"], Message("stock", f"{CELL_REQUEST}0"))
+
+
+def conversation(book, clerk, texts, *, queued=False):
+    """Return a run that has answered a message for each text, and the ids of those messages."""
+    may_answer.clear()
+    run = book.start(clerk, texts[0], cell="ask", conversation=True)
+    messages = [OPENING]
+    for text in texts[1:]:
+        if not queued:
+            may_answer.set()
+            run.wait(DEADLINE)
+        messages.append(f"{CELL_REQUEST}{len(messages)}")
+        run.follow_up(text, request_id=messages[-1])
+    may_answer.set()
+    run.wait(DEADLINE)
+    return run, messages
+
+
+def look_later(text: str) -> str:
+    """Look something up."""
+    assert may_answer.wait(DEADLINE)
+    return look(text)
+
+
+@routes
+@pytest.mark.parametrize("queued", [False, True], ids=["one by one", "queued"])
+def test_in_run_all_a_check_continues_from_the_previous_one(book, agent, queued, monkeypatch):
+    clerk = agent("read $", read=look_later)
+    run, messages = conversation(book, clerk, ["price", "price", "price", "stock"], queued=queued)
+    data["stock"] = "0"
+    turns = []
+    new_turn = Check._new_turn
+    monkeypatch.setattr(Check, "_new_turn", lambda self: turns.append(self.run.step.iteration) or new_turn(self))
+
+    for message in messages[:-1]:
+        assert verdict(book, run, clerk, message, in_run_all=True).checked.same == ("read",)
+        assert log == ["read price"]
+    assert verdict(book, run, clerk, messages[-1], in_run_all=True).changes == ["result read"]
+    assert turns == list(range(len(turns)))
+
+
+def test_a_single_cell_finds_what_the_code_of_an_earlier_exchange_now_adds_to_its_request(book):
+    clerk = pydantic_ai.Agent("test", name="clerk")
+    clerk.system_prompt(lambda: str(data["price"]))  # it is called only for the first message
+    run, messages = conversation(book, clerk, ["one", "two"])
+    assert verdict(book, run, clerk, OPENING).checked is not None
+    data["price"] = "11"
+
+    assert verdict(book, run, clerk, messages[1]).changes == ["requests"]
+
+
+def test_neither_a_follow_up_nor_its_check_downloads_the_earlier_exchanges(book, monkeypatch):
+    clerk = planned_agent("read $", read=look)
+    run, messages = conversation(book, clerk, ["price"] * 3)
+    verdict(book, run, clerk, messages[-1])
+    read = Connection.read
+    downloaded = set()
+
+    async def noting(self, stream, subject, **options):
+        async for stored in read(self, stream, subject, **options):
+            downloaded.add((stream, stored.seq))
+            yield stored
+
+    monkeypatch.setattr(Connection, "read", noting)
+    connection = book.core.connection
+    *earlier, _ = run.journal()
+    old = {(JOURNAL, record.seq) for record in earlier}
+    old |= {(INPUTS, item.seq) for item in book.core.service.call(inputs.listed, connection, run.id, "*")[:-1]}
+    downloaded.clear()
+
+    run.follow_up("stock", request_id=f"{CELL_REQUEST}new")
+    run.wait(DEADLINE)
+
+    assert verdict(book, run, clerk, f"{CELL_REQUEST}new").checked.same == ("read",)
+    assert downloaded
+    assert not downloaded & old
+
+
+def test_what_was_read_of_a_conversation_is_forgotten_once_the_server_has_removed_it(book):
+    run, messages = conversation(book, planned_agent("read $", read=look), ["price"] * 3)
+    connection = book.core.connection
+
+    def ids(read):
+        return [item.request_id for item in book.core.service.call(read, connection, run.id, "agent")]
+
+    assert ids(inputs.listed) == messages[1:]
+    book.core.service.call(connection.purge, INPUTS, connection.names.input(run.id, "agent", messages[1]))
+    assert ids(inputs.listed) == messages[2:]
+    run.cancel()
+    book.purge(run.id)
+    assert ids(inputs.messages_and_answers) == []
