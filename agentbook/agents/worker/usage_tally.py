@@ -52,8 +52,10 @@ class Tally:
 
     def add(self, record: Record) -> None:
         """Add the usage of a new record to the parent runs. This run's own fold already has it."""
+        if self._above is None:
+            return
         paid = paid_usage(record)
-        if paid is not None and self._above is not None:
+        if paid is not None:
             for tally in self._above._tree():
                 tally.below += paid
 
@@ -90,7 +92,9 @@ class TurnBudget:
             limits = declared if run.budget is None else run.budget.over(declared)
             # The last commit has the sub-agents of earlier turns. Those of this turn are read from their journals.
             children = {call.intent.child for call in fold.intents.values() if call.intent and call.intent.child}
-            below = fold.below.as_usage() + await usage_below(writer.connection, children)
+            below = fold.below.as_usage()
+            if children:
+                below += await usage_below(writer.connection, children)
             above = None if self._above is None else self._above.loaded()
             self._tally = Tally(writer.place.run, limits, fold, below, above)
             writer.on_stored = self._tally.add
@@ -101,7 +105,7 @@ class TurnBudget:
 
     def changed_below(self, fold: Fold) -> Spent | None:
         """Return the usage of the sub-agents if the next commit must store it."""
-        if self._tally is None:
+        if self._tally is None or not fold.children:
             return None
         below = Spent.of(self._tally.below)
         return None if below == fold.below else below
