@@ -118,7 +118,7 @@ class EarlierRuns:
             is_new = writer.parent is None and holder is not None and holder.head is None
             has_calls = self.ledger is not None or (self.original is not None and self.original.calls)
             if has_calls and not (is_new or self.progress.is_read):
-                _, calls = await read_histories(connection, run)
+                _, calls = await read_histories(connection, run, shared=True)
                 self.progress.read(calls)
                 if run.fork is not None:
                     self.progress.has_new_effect |= has_had_effect(run.fork, calls)
