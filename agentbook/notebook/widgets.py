@@ -60,6 +60,7 @@ from agentbook.durable.calls.rereads import Checked
 from agentbook.durable.journal.records import timestamp
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.notebook.cell_endings import protect_cell_endings
 from agentbook.notebook.widget_assets import WidgetAssets, shared_assets
 from agentbook.views import card_file, messages, words
 from agentbook.views.card import Found, Frame, TabName, for_execution
@@ -179,6 +180,7 @@ class LiveWidget(anywidget.AnyWidget):
         self._copies: dict[object, object] = {}
         self.on_msg(lambda _, message, __: self.receive(message))
         front_end.widgets[key] = self
+        protect_cell_endings()
         self._snapshots: set[Future[None]] = set()
         self._followers: set[RunViews | LiveRuns] = set()
         comm: Any = self.comm

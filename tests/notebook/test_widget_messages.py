@@ -8,6 +8,15 @@ from support import widget_requests
 
 numbers = count()
 
+BLOCKS_AND_AWAITS = """
+import time
+print("blocked", flush=True)
+while not (gates / "{gate}").exists():
+    time.sleep(0.01)
+for _ in range({iterations}):
+    await asyncio.sleep(0)
+"""
+
 
 def start(kernel, gate):
     cell = kernel.execute(f"%%turn holder --run {gate}\n{gate}")
@@ -95,3 +104,16 @@ def test_widget_is_followed_by_a_static_copy(kernel):
 
 def is_update(heard, place):
     return heard.kind == "update_display_data" and heard.content["transient"]["display_id"] == place
+
+
+def test_a_message_that_arrives_as_an_awaiting_cell_ends_does_not_take_the_next_cells_idle_message(kernel):
+    widget = kernel.execute("%%turn greeter --wait\nidle").widget
+    for iterations in range(8):  # of the event loop, between the arrival of the message and the end of the cell
+        gate = f"idle-{iterations}"
+        first = kernel.begin(BLOCKS_AND_AWAITS.format(gate=gate, iterations=iterations))
+        second = kernel.begin("await asyncio.sleep(0.01)")
+        kernel.until(lambda first=first: first.text)
+        kernel.send(widget, {"type": "here"})
+        kernel.open_gate(gate)
+        kernel.execute("pass")
+        assert second.has_ended, iterations
