@@ -43,8 +43,6 @@ HAS_DEVICE_NAMES = sys.platform == "win32"
 HAS_MODES = sys.platform != "win32"
 """Whether a file's owner and mode say who can open it. On Windows, every file appears to belong to `user_id`."""
 
-FSYNC_FLUSHES_THE_DRIVE = sys.platform != "darwin"
-
 EVENT_LOOP = "ProactorEventLoop" if sys.platform == "win32" else "SelectorEventLoop"
 """The name of the asyncio event loop class that supports subprocesses."""
 

@@ -1,6 +1,7 @@
 """The checks of `agentbook doctor`, and their advice."""
 
 import asyncio
+import re
 from dataclasses import replace
 
 import pytest
@@ -58,11 +59,22 @@ def test_server_in_use_is_described_with_its_restarts_durability_streams_and_clo
     assert "power loss" in checks["durability"].found
     assert (checks["streams"].verdict, checks["streams"].found[:5]) == ("ok", "all 9")
     assert checks["clock"].verdict == "ok"
+    assert (checks["writing"].verdict, checks["writing"].advice) == ("ok", "")
     killed = lease.server_pid()
     system.kill(killed)
     wait_until(lambda: lease.server_pid() not in (None, killed))
     assert "restarted 1 times" in examine(settings)["server"].found
     lease.release()
+
+
+def test_real_writes_are_timed_and_removed_and_the_other_durability_is_weighed(settings):
+    settings = replace(settings, durability="disk")
+    with agentbook.open(settings=settings) as book:
+        check = examine(settings)["writing"]
+        journal = book.core.service.call(book.core.connection.state, JOURNAL)
+    assert (journal["last_seq"], journal["messages"]) == (3, 0)
+    assert re.fullmatch(r"the server stores a record in \d+\.\d ms", check.found)
+    assert re.match(r"durability='process' would save up to \d+ ms per turn, but a power loss", check.advice)
 
 
 def test_incompatible_stream_fails_by_name(settings):
