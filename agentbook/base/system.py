@@ -230,6 +230,17 @@ def replace(draft: Path, path: Path) -> None:
     draft.replace(path)
 
 
+def sync(path: Path) -> None:
+    """Send a file or a folder's entries to the drive. On macOS, the server's next sync flushes the drive's cache."""
+    if sys.platform == "win32" and path.is_dir():
+        return
+    descriptor = open_plain(path, os.O_RDWR if sys.platform == "win32" else os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
 def birth(path: Path) -> int | None:
     """Return a file identity that survives renames and remounts, and that no copy shares.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import shlex
 from collections.abc import AsyncGenerator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
@@ -54,8 +54,13 @@ def restore(
         )
 
     async def work() -> list[str]:
+        async with _destination(settings, server, replicas) as (connection, _):
+            await backups.begin_restore(connection, replace=overwrite)
+        with nullcontext(settings) if server else embedded.one_sync(settings) as for_upload:
+            async with _destination(for_upload, server, replicas) as (connection, _):
+                await backups.upload_streams(connection, file, contents)
         async with _destination(settings, server, replicas) as (connection, place):
-            unfinished = await backups.restore(connection, file, contents, replace=overwrite)
+            unfinished = await backups.finish_restore(connection, contents)
             say(f"{plural(len(contents.trees), 'run')} restored to {place}, as of {contents.made}")
             return unfinished
 

@@ -51,6 +51,7 @@ _CONTENTS = "book.json"
 _BACKUP = FileKind("a backup", rb"(?s)PK\x03\x04.{26}" + JOURNAL.encode(), is_private=True)
 _HEADERS = ("Agentbook-", "Nats-TTL")
 _CONCURRENCY = 32
+_NOT_RESTORED = "The book was not restored. Fix the problem and run the command again."
 
 
 class _Part(BaseModel):
@@ -235,8 +236,8 @@ def _is_a_book(contents: Contents) -> bool:
     return all(entry.is_confined_to(names.subject("dead")) for entry in contents.dead)
 
 
-async def restore(connection: Connection, file: Path, contents: Contents, *, replace: bool) -> list[str]:
-    """Restore a backup as a book with a new id. Return the ids of its unfinished runs, which are suspended.
+async def begin_restore(connection: Connection, *, replace: bool) -> None:
+    """Empty the destination, and keep books from opening it. `upload_streams` and `finish_restore` must follow.
 
     Args:
         connection: a connection to the backup's namespace.
@@ -244,19 +245,26 @@ async def restore(connection: Connection, file: Path, contents: Contents, *, rep
 
     Raises:
         UsageError: a book already exists, or a process has it open. Nothing was changed.
-        ServerError: a request to the server failed. The partly restored book cannot be opened.
+        ServerError: a request to the server failed, in any phase. The partly restored book cannot be opened.
     """
-    with (
-        _server_errors("The book was not restored. Fix the problem and run the command again."),
-        ZipFile(file) as archive,
-    ):
+    with _server_errors(_NOT_RESTORED):
         await _clear_destination(connection, replace)
+
+
+async def upload_streams(connection: Connection, file: Path, contents: Contents) -> None:
+    """Restore the journal and the large values."""
+    with _server_errors(_NOT_RESTORED), ZipFile(file) as archive:
         for base, state in contents.states.items():
             config = streams.configuration(connection, base)
             if base == JOURNAL:
                 config |= {"deny_delete": False, "metadata": streams.FORMAT_NOTE | {RESTORING: "yes"}}
             with archive.open(base) as member:
                 await stream_backups.upload(connection, config, state, member)
+
+
+async def finish_restore(connection: Connection, contents: Contents) -> list[str]:
+    """Restore the runs, and give the book a new id. Return the ids of its unfinished runs, which are suspended."""
+    with _server_errors(_NOT_RESTORED):
         await _delete(connection, MEMO)  # the journal now carries the RESTORING marker
         for base in streams.layout(connection.names).keys() - contents.states.keys():
             await streams.ensure(connection, base)

@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 import weakref
+from collections.abc import Generator
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -277,6 +278,26 @@ def down(settings: Settings, *, force: bool = False) -> bool:
     while folder.locked() and time.monotonic() < end:
         time.sleep(0.01)
     return True
+
+
+@contextlib.contextmanager
+def one_sync(settings: Settings) -> Generator[Settings]:
+    """Yield the settings of a server that does not sync each write, and sync its whole store afterwards.
+
+    nats-server syncs each message of a stream that it restores, and gives up if a megabyte takes five seconds.
+    A server that is in use by a book of another namespace stays as it is.
+    """
+    running = status(settings)
+    if settings.durability == "process" or (running is not None and running.leases):
+        yield settings
+        return
+    down(settings)
+    try:
+        yield replace(settings, durability="process", server_grace=1.0)  # so that it does not outlive a killed caller
+    finally:
+        down(settings)
+    for path in Folder(settings.dir).store.rglob("*"):
+        system.sync(path)
 
 
 def _lease(settings: Settings, folder: Folder) -> tuple[socket.socket, Answer] | None:

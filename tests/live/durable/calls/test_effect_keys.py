@@ -718,7 +718,9 @@ def test_a_restored_book_knows_the_keys_of_its_backup(new_book, tmp_path):
 
     async def restore():
         connection = await connect(book.core.target, book.settings)
-        await backups.restore(connection, file, contents, replace=True)
+        await backups.begin_restore(connection, replace=True)
+        await backups.upload_streams(connection, file, contents)
+        await backups.finish_restore(connection, contents)
         await connection.close()
 
     asyncio.run(restore())

@@ -371,6 +371,26 @@ def test_a_restore_that_stops_in_its_first_upload_leaves_no_empty_book(opened, b
     assert opened("one").get("asks").status == "halted"
 
 
+def test_only_the_upload_of_a_restore_goes_without_a_sync_for_each_record(opened, backed_up, monkeypatch, tmp_path):
+    settings = Settings(dir=tmp_path / "two")
+    upload = stream_backups.upload
+    durabilities = []
+
+    async def observed(*arguments):
+        durabilities.append(embedded.status(settings).durability)
+        await upload(*arguments)
+
+    monkeypatch.setattr(stream_backups, "upload", observed)
+    monkeypatch.setenv("AGENTBOOK_DURABILITY", "disk")
+    command("server", "restore", "book.zip", "--dir", "two")
+    assert set(durabilities) == {"process"}
+    assert embedded.status(settings).durability == "disk"
+    with opened("two") as book:  # a server that is in use is not restarted
+        assert book.get("asks").status == "halted"
+        with embedded.one_sync(settings) as unchanged:
+            assert unchanged.durability == "disk"
+
+
 def test_server_of_a_folder_with_a_similar_path_is_not_reused(opened, tmp_path):
     opened("one copy")
     assert users_of(Folder(tmp_path / "one copy"))
