@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from functools import cached_property
+from operator import is_
 from types import SimpleNamespace
 from typing import Any, NotRequired, TypedDict
 
@@ -47,7 +48,7 @@ _TOO_LARGE = "the change is too large: one call stores at most 4 MB, and no tabl
 _OTHER_VALUE = "it had another value before the call"
 _KEEP_ELSEWHERE = "Set such a value outside the tool, or keep it in a database."
 
-_SCALARS = (type(None), bool, int, float, str, *scalars.TO_STORED)
+_SCALARS = frozenset({type(None), bool, int, float, str, *scalars.TO_STORED}) - {bytearray}
 
 _ABSENT: Any = object()
 
@@ -102,8 +103,8 @@ class ContextSnapshot:
         self._contents: dict[int, object] = {}
         self._objects: list[object] = []  # kept alive, so that their ids are not reused
         # An installed application's classes are not the user's by their files. Those of a client are not searched.
-        packages = {_package_of(root) for root in roots.values() if _is_declared(type(root))} - {""}
-        root_ids = set(map(id, roots.values()))
+        self._packages = {_package_of(root) for root in roots.values() if _is_declared(type(root))} - {""}
+        self._root_ids = set(map(id, roots.values()))
         budget = _MAX_PARTS
         queue = deque(roots.values())
         while queue and budget > 0:
@@ -111,9 +112,7 @@ class ContextSnapshot:
             if _is_scalar(value) or id(value) in self._parts or id(value) in self._contents:
                 continue
             self._objects.append(value)
-            parts = None
-            with suppress(Exception):  # an unreadable object must not fail a call that has had its effect
-                parts = _parts_of(value, is_watched=id(value) in root_ids or _package_of(value) in packages)
+            parts = self._read(value)
             if parts is None:
                 self._contents[id(value)] = _content_of(value)
             else:
@@ -124,6 +123,26 @@ class ContextSnapshot:
     def has_changed(self) -> bool:
         """Return True if the roots differ from this snapshot now."""
         return any(self.differences(ContextSnapshot(self.roots)))
+
+    def is_current(self) -> bool:
+        """Return True if every object still has the very same parts. That is faster than a second snapshot."""
+        for value in self._objects:
+            before = self._parts.get(id(value))
+            after = self._read(value)
+            if before is None or after is None:
+                is_same = before is after and self._contents[id(value)] == _content_of(value)
+            else:
+                is_same = before.keys() == after.keys() and all(map(is_, before.values(), map(after.get, before)))
+            if not is_same:
+                return False
+        return True
+
+    def _read(self, value: object) -> dict[Any, object] | None:
+        is_watched = id(value) in self._root_ids or _package_of(value) in self._packages
+        try:
+            return _parts_of(value, is_watched=is_watched)
+        except Exception:  # noqa: BLE001 - an unreadable object must not fail a call that has had its effect
+            return None
 
     def at(self, path: Path) -> Any:
         """Return the object at a path, or `_ABSENT`."""
@@ -184,7 +203,7 @@ class ContextSnapshot:
                 if old is not new:
                     if _is_assignment(holder, key, old, new) and not self._is_equal(old, later, new):
                         yield (*path, key)
-                elif not _is_scalar(old):
+                elif id(old) in self._parts or id(old) in self._contents:
                     queue.append(((*path, key), old))
 
     def _is_equal(self, old: object, later: ContextSnapshot, new: object) -> bool:
@@ -226,6 +245,8 @@ class ContextChanges:
         changes: list[RecordedChange] = []
         room = _MAX_BYTES
         with self._lock:
+            if before.is_current():
+                return changes
             after = ContextSnapshot(before.roots)
             number = next(self._numbers)
             for path in before.differences(after):
@@ -451,7 +472,7 @@ def _is_table(value: object) -> bool:
 
 
 def _is_scalar(value: object) -> bool:
-    return (type(value) in _SCALARS and type(value) is not bytearray) or issubclass(type(value), enum.Enum)
+    return type(value) in _SCALARS or issubclass(type(value), enum.Enum)
 
 
 def _package_of(value: object) -> str:
