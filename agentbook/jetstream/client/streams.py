@@ -283,13 +283,15 @@ async def check_format(connection: StreamClient, journal: Json) -> None:
 
 
 def configuration(connection: StreamClient, base: str) -> Json:
+    # With `sync_interval: always`, a replica truncates its stream after a crash. nats-server 2.15.1 may then append
+    # plain records to a block that it has compressed, which makes the replica unreadable.
+    # Reading a table from compressed blocks costs the server ten times as much CPU time.
+    is_compressed = "cluster" not in connection.server_info and base != PAYLOADS
     return {
         "name": connection.names.stream(base),
         "retention": "limits",
         "storage": "file",
-        # With `sync_interval: always`, a replica truncates its stream after a crash. nats-server 2.15.1 may then append
-        # plain records to a block that it has compressed, which makes the replica unreadable.
-        "compression": "none" if "cluster" in connection.server_info else "s2",
+        "compression": "s2" if is_compressed else "none",
         "num_replicas": connection.settings.replicas or 1,
         "metadata": FORMAT_NOTE if base == JOURNAL else {},
         **_properties(connection.names, base),
