@@ -293,7 +293,8 @@ def agent_of_conversation(run: Run, *, reread: bool = False) -> CellAgent | None
     variables = variables_named(snapshot.type)
     started = run.book.core.worker.known.runs.get(run.id)
     candidates = [variables.get(started.variable or "", started.what)] if started else list(variables.values())
-    codes = [CurrentCode.of(agent, reread=reread) for agent in reversed(candidates) if isinstance(agent, BaseAgent)]
+    agents = [agent for agent in reversed(candidates) if isinstance(agent, BaseAgent)]
+    codes = [CurrentCode.for_follow_up(agent, reread=reread) for agent in agents]
     if not codes:
         return None
     return CellAgent(run.book, min(codes, key=lambda code: len(code.edits_since(snapshot))))

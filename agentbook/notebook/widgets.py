@@ -777,7 +777,7 @@ def _start_again(run: Run, at: str, *, reread: bool) -> Run:
     if not agents:
         raise UsageError(f"This kernel has no agent `{name}`. Run the cell that assigns it to a variable, and retry.")
     if len(agents) > 1:
-        agents = [agent for agent in agents if not CurrentCode.of(agent).edits_since(snapshot)]
+        agents = [agent for agent in agents if not CurrentCode.for_follow_up(agent).edits_since(snapshot)]
     if not agents:
         raise UsageError(f"Several agents are named `{name}`, and none is this try's. Run its cell, and retry.")
     return Run(run.book, Starter(core).start_again(run.id, agents[-1], at, reread=reread))

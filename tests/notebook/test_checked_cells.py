@@ -66,3 +66,29 @@ def test_a_turn_warns_that_the_python_tool_has_the_object_of_a_variable_that_was
     assert not warns("rows = [1, 2]", create, "rows.append(3)")
     assert warns("rows = rows[1:]")
     assert not warns(create)
+
+
+COUNTED = """
+copies = []
+
+class Table:
+    def __reduce__(self):
+        copies.append(1)
+        return list, ()
+
+rows = [1]
+reader = Agent("reader", model=ScriptedModel(["One.", "Two."]), tools=[python_tool(table=Table(), rows=rows)])
+"""
+
+
+def test_a_follow_up_serializes_the_initial_values_only_to_start_a_try(kernel):
+    kernel.execute(COUNTED)
+    assert kernel.execute("%%turn reader --wait\nRead", cellId="read").errors == []
+    kernel.execute("copies.clear(); rows.append(2)")
+
+    for _ in range(2):
+        assert kernel.execute("%followup --wait More", cellId="more").errors == []
+    assert kernel.execute("print(len(copies))").text.strip() == "0"
+
+    edited = kernel.execute("%followup --wait Other", cellId="more")
+    assert "does not use your changed rows" in edited.text
