@@ -35,6 +35,7 @@ from agentbook.book.runtime.loop_thread import LoopThread, process_kind
 from agentbook.book.waiting import breakpoints
 from agentbook.durable.calls.replay.code_tasks import UserLoop
 from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.journal.state_store import share_cache
 from agentbook.durable.runs.engine import Engine
 from agentbook.durable.runs.suspended_copies import suspend_in_copy, warning_of
 from agentbook.durable.runs.timers import Waker, use
@@ -120,6 +121,7 @@ class Lifecycle:
         connecting = connect(target, settings, outages=connection.outages)
         user_connection = await asyncio.wrap_future(self._user.submit(connecting))
         self._disconnect[self._user] = user_connection.close
+        share_cache(connection, user_connection)
         if executes:
             await asyncio.wrap_future(self._user.submit(watch_inputs(user_connection)))
         if waker is not None:

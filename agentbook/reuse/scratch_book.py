@@ -12,6 +12,7 @@ from typing import cast
 
 from agentbook.base.clock import Clock, ServerClock
 from agentbook.base.settings import Settings
+from agentbook.durable.journal.state_store import share_cache
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.refusals import Ack, Stored, WrongLastSequence
 from agentbook.jetstream.client.streams import PAYLOADS, RUNS, Names
@@ -118,6 +119,7 @@ class Overlay(ScratchBook):
     def __init__(self, live: Connection) -> None:
         super().__init__(live.settings, live.clock, {})
         self._live = live
+        share_cache(live, self.connection)
 
     async def book_id(self) -> str:
         return await self._live.book_id()

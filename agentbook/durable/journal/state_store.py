@@ -24,14 +24,23 @@ from agentbook.jetstream.client.shared_objects import AT_ONCE, SharedObjects
 Read = Callable[[str], Awaitable[bytes]]
 """Returns the object with a digest."""
 
-_CACHED_BYTES = 2 * folders.MOST_BYTES
+_CACHED_BYTES = 128 * 2**20
+"""What a cache holds besides the values that were fetched last, and the objects that were added last."""
+
 _LISTING: TypeAdapter[Values] = TypeAdapter(Values, config={"defer_build": codec.DEFER_BUILD})
 
 
 class _Cache:
-    """The objects that a connection has used last, so that a call does not fetch a table again. Thread-safe."""
+    """The objects that a book has used last, so that a call does not fetch a table again. Thread-safe.
+
+    It serves only reads. Whether an object must be stored is always the server's answer, because any process may purge.
+
+    Attributes:
+        reserved: the size of the values that were fetched last. The next call probably needs them again.
+    """
 
     def __init__(self) -> None:
+        self.reserved = 0
         self._objects: OrderedDict[str, bytes] = OrderedDict()
         self._bytes = 0
         self._lock = threading.Lock()
@@ -42,12 +51,16 @@ class _Cache:
                 self._objects.move_to_end(digest)
             return self._objects.get(digest)
 
-    def add(self, digest: str, data: bytes) -> None:
+    def add(self, objects: Objects) -> None:
+        """Add objects of any size, and evict older ones."""
         with self._lock:
-            if digest not in self._objects:
-                self._objects[digest] = data
-                self._bytes += len(data) + len(digest)
-            while self._bytes > _CACHED_BYTES:
+            for digest, data in objects.items():
+                if digest not in self._objects:
+                    self._objects[digest] = data
+                    self._bytes += len(data) + len(digest)
+                self._objects.move_to_end(digest)
+            limit = _CACHED_BYTES + self.reserved + sum(map(len, objects.values()))
+            while self._bytes > limit:
                 oldest, evicted = self._objects.popitem(last=False)
                 self._bytes -= len(evicted) + len(oldest)
 
@@ -59,29 +72,37 @@ def _cache_of(connection: Connection) -> _Cache:
     return _caches.setdefault(connection, _Cache())
 
 
+def share_cache(connection: Connection, other: Connection) -> None:
+    """Let another connection to the same book use this one's cache."""
+    _caches[other] = _cache_of(connection)
+
+
 async def fetch(connection: Connection, digest: str) -> bytes:
     """Return an object. Raises `JournalTruncated` if it is missing or damaged."""
     cache = _cache_of(connection)
     data = cache.get(digest)
-    if data is None:
-        data = await SharedObjects(connection).get(digest)
+    if data is not None:
+        return data
+    data = await SharedObjects(connection).get(digest)
     if data is None:
         raise JournalTruncated(
             f"A value of a run's state (object {digest}) is missing from the object store or damaged. Unless the "
             "run was purged, restore a backup."
         )
-    cache.add(digest, data)
+    cache.add({digest: data})
     return data
 
 
 async def fetch_values(connection: Connection, values: Iterable[StoredValue]) -> dict[str, bytes]:
     """Return all objects of some values. Raises as `fetch`."""
     objects: dict[str, bytes] = {}
+    distinct = {value.sha256: value for value in values}.values()
+    _cache_of(connection).reserved = sum(value.size for value in distinct)
 
     async def add(digest: str) -> None:
         objects[digest] = await fetch(connection, digest)
 
-    await for_each(await digests_of(values, partial(fetch, connection)), AT_ONCE, add)
+    await for_each(await digests_of(distinct, partial(fetch, connection)), AT_ONCE, add)
     return objects
 
 
@@ -102,9 +123,7 @@ async def store(connection: Connection, run: str, objects: Objects) -> None:
         return objects[digest]
 
     await _own(connection, run, objects.keys(), read)
-    cache = _cache_of(connection)
-    for digest, data in objects.items():
-        cache.add(digest, data)
+    _cache_of(connection).add(objects)
 
 
 async def keep(connection: Connection, run: str, values: Iterable[StoredValue], read: Read | None = None) -> None:
