@@ -155,7 +155,7 @@ class StateScope(Scope):
     def __init__(self, writer: Writer, values: Values, objects: Objects) -> None:
         self.writer = writer
         self.values = values
-        self.objects = objects
+        self.objects: Objects = objects
         self.state = CallState(values, objects)
         self.packed: dict[str, Packed | None] = {}
         self._output = CallOutput.current()
@@ -191,7 +191,7 @@ class StateScope(Scope):
             self._output.leave()
 
     async def store_changes(self, *, may_not_repeat: bool) -> None:
-        """Store the values that the tool has changed, and list them for the record of its result.
+        """Store the values that the tool has changed, list them for the record of its result, and empty the scope.
 
         Raises:
             ValueNotJournalable: A value cannot be stored.
@@ -205,6 +205,11 @@ class StateScope(Scope):
             if may_not_repeat:
                 raise OutcomeUnknown(f"{RETURNED_BUT}{error}. {UNCHANGED}") from error
             raise UsageError(f"{error}. {UNCHANGED}") from error
+        finally:
+            # Every task and timer of the call keeps this scope alive, even a cancelled timer until it is due.
+            self.objects = {}
+            self.packed = {}
+            self.state = CallState({}, {})
         await trust.mark_values(self.writer.connection, changes)
         self._output.report["changed"] = changes
 

@@ -1,5 +1,9 @@
 """A book reads from memory what it has stored. A file's bytes are never copied, so a download is another object."""
 
+import contextvars
+import gc
+import weakref
+
 import pytest
 from support.stateful_agents import stored_digests
 
@@ -78,3 +82,21 @@ def test_a_table_that_is_only_in_memory_is_stored_again(new_book, analyst):
     book.start(analyst, "Filter.", state={"./table": TABLE}).wait()
 
     assert {digest_of(TABLE), digest_of(FILTERED)} <= stored_digests(book)
+
+
+def test_a_context_that_outlives_its_call_keeps_no_value_in_memory(new_book):
+    contexts = []
+    tables = []
+
+    @tool(state_only=True)
+    def read() -> str:
+        """Read the table."""
+        contexts.append(contextvars.copy_context())  # as every timer and task does
+        tables.append(weakref.ref(ToolCall.state["table"]))
+        return "read"
+
+    reader = Agent("reader", model=ScriptedModel([ToolCall("read", {}), "Done."]), tools=[read])
+    new_book().start(reader, "Read.", state={"table": {1, 2}}).wait()
+    gc.collect()
+
+    assert [table() for table in tables] == [None]
