@@ -55,6 +55,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+_CLEANUP_SECONDS = 2.0
 _STOP_SECONDS = 5.0
 _FREE_SECONDS = 1.0
 
@@ -236,6 +237,8 @@ class Lifecycle:
             await self._nats_api.close()
             await core.engine.stop()
             await asyncio.gather(self._engine_task, return_exceptions=True)
+        with contextlib.suppress(TimeoutError):  # which cancels them; the next try completes their work
+            await asyncio.wait_for(asyncio.gather(*core.cleanups, return_exceptions=True), _CLEANUP_SECONDS)
         await core.connection.close()
 
     def _shut(self, stopping: concurrent.futures.Future[None], timeout: float | None) -> None:

@@ -61,10 +61,10 @@ class TurnCode:
         """Return what the record of a reply says about its code."""
         return CallCode(made_by=self.of_model().stored)
 
-    def for_tool(self, name: str, *, read_only: bool) -> CallCode:
+    def for_tool(self, name: str, *, read_only: bool, cache: bool = False) -> CallCode:
         """Return what the first record of a tool call says about its code."""
         provenance, takes_key = self._tool(name)
-        flags = {"read_only": read_only, "takes_key": takes_key}
+        flags = {"read_only": read_only, "takes_key": takes_key, "cache": cache}
         return CallCode(made_by=provenance.stored, **{flag: True for flag, is_set in flags.items() if is_set})
 
     def _tool(self, name: str) -> tuple[Provenance, bool]:

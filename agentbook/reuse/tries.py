@@ -11,7 +11,7 @@ import logging
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 from pydantic import JsonValue
@@ -19,8 +19,10 @@ from pydantic import JsonValue
 from agentbook.base import codec
 from agentbook.base.ids import try_number
 from agentbook.base.notices import notify
+from agentbook.base.state.folders import KERNEL
 from agentbook.durable.calls.gate import AskApproval, Decision, NewCall, NewStep, Reread, Use, refuse_new_call
 from agentbook.durable.calls.rereads import RESULT, VARYING, why_kept
+from agentbook.durable.journal.approval_requests import changed_arguments, key_of_approval
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.models.messages import FINAL_ANSWER
@@ -142,14 +144,25 @@ class TryInterceptor(Copier):
         if is_read:
             equal.sort(key=lambda earlier: -_try_of(earlier))
         found = next((earlier for earlier in equal if self._is_current(call, earlier)), None)
-        is_due = call.approved or (found is not None and found.source == self._ledger.again)
+        is_due = found is not None and found.source == self._ledger.again
         is_due |= is_read and self._updates
-        if found is not None and not is_due and not (is_read and self._reads_again(call, found)):
+        is_reusable = not is_due and found is not None and not (is_read and self._reads_again(call, found))
+        if found is not None and is_reusable and not (call.approved or found.is_dropped):
             self._note_reuse(place, call, found.source)
             return use_of(found)
         progress.match(place, [found.source] if found else [])
         progress.has_new_effect |= call.kind == "tool" and not call.read_only
-        return self._reread(place, call, found) if is_read and not is_due else None
+        if is_read and found is not None and found.is_dropped:
+            return Reread(partial(self._restored, call, found)) if is_reusable else None
+        return self._reread(place, call, found) if is_read and not (is_due or call.approved) else None
+
+    def _restored(self, call: NewCall, dropped: EarlierCall, now: Use) -> Use | None:
+        """Return the outcome of a read whose values were dropped, if its new execution has left the same ones."""
+        for question, answer in self._writer.fold.facts.answers.items():
+            if key_of_approval(question) == call.key and changed_arguments(answer):
+                return None  # a reviewer has made it another call
+        is_same = {**now.report.get("changed", {}), KERNEL: None} == {**(dropped.changed or {}), KERNEL: None}
+        return use_of(dropped) if is_same else None
 
     def _reads_again(self, call: NewCall, earlier: EarlierCall) -> bool:
         return not (call.cache or earlier.has_asked or earlier.kind == "decision" or self._keeps_reads)
@@ -227,6 +240,8 @@ class TryInterceptor(Copier):
 
     def _may_answer(self, call: NewCall, earlier: EarlierCall) -> bool:
         """Return False if the outcome of an equal effect is missing, or is an error or a read of since edited code."""
+        if earlier.is_dropped:
+            return False
         if earlier.source == self._ledger.again:
             return True
         if earlier.state == "open":

@@ -16,6 +16,7 @@ from pydantic import BaseModel, ConfigDict, Field, JsonValue
 
 from agentbook.base import codec
 from agentbook.base.ids import CELL_REQUEST, root_of
+from agentbook.base.state.folders import KERNEL
 from agentbook.base.state.values import StoredValue
 from agentbook.durable.journal.approval_requests import SUPPLIED, call_text, changed_arguments, subject_of_approval
 from agentbook.durable.journal.records import Answer, CallCode, EffectKey, ErrorInfo, InputPlaced, Question, Stopped
@@ -40,6 +41,10 @@ EFFECTS: tuple[Kind, ...] = ("keyed", "compound", "unsafe")
 
 Veto = Literal["intervened", "purged"]
 
+KEPT_TRIES = 3
+"""How many of a cell's newest tries keep their variables and files."""
+
+_WORTH_DROPPING = 64 * 1024
 _LABEL = 200
 _MOST_BYTES = 32 * 2**20
 _NOT_STARTED = ("InvalidInput", "NotStarted")
@@ -59,6 +64,7 @@ class EarlierCall(OriginalCall):
         key: its effect key, if it has one and has returned.
         after: the `Progress.world` in which it was made.
         has_asked: True if it is among the `asking_calls`.
+        unused_for: how many tries have ended without using it. None if its variables and files are never dropped.
     """
 
     kind: Kind
@@ -70,6 +76,17 @@ class EarlierCall(OriginalCall):
     key: str | None = None
     after: int = 0
     has_asked: bool = False
+    unused_for: int | None = None
+
+    @property
+    def is_dropped(self) -> bool:
+        """True if the variables and files that it has left may be gone, so that only another execution has them."""
+        return self.unused_for is not None and self.unused_for >= KEPT_TRIES - 1
+
+    def stored_values(self) -> list[StoredValue]:
+        """Return the values that a try needs for this call. No other execution leaves the same kernel manifest."""
+        changed = self.changed or {}
+        return values_in({KERNEL: changed.get(KERNEL)} if self.is_dropped else changed)
 
     @property
     def arguments(self) -> list[str]:
@@ -110,7 +127,7 @@ class Ledger(Original):
     known: list[str] = Field(default_factory=list[str])
 
     def stored_values(self) -> list[StoredValue]:
-        return [value for call in (*self.calls, *self.earlier) for value in values_in(call.changed)]
+        return super().stored_values() + [value for call in self.earlier for value in call.stored_values()]
 
     @cached_property
     def has_inputs(self) -> bool:
@@ -389,13 +406,35 @@ class LedgerBuilder:
         self._known = list(dict.fromkeys([*self._known, *(call.key for call in calls if is_follow_up(call))]))
         progress = Progress(self._previous)
         made = progress.read(calls)
+        self.age(1)
         self._add(made, calls)
+        self._note_uses(made)
         self._add_messages(made, calls)
         # Their effects stay in the ledger: the tool may be a stub for a dry run, which the user will undo.
         self._harmless = sorted(progress.harmless)
         is_stopped = any(isinstance(event.record, Stopped) for history in histories for event in history.events)
         if is_stopped or self._messages or any(map(_is_denied, calls)):
             self.veto = self.veto or "intervened"
+
+    def age(self, tries: int) -> None:
+        """Count tries that have used none of the calls. `KEPT_TRIES` of them drop all values that may be dropped."""
+        for source, entry in self._entries.items():
+            if entry.unused_for is not None:
+                self._entries[source] = entry.model_copy(update={"unused_for": entry.unused_for + tries})
+
+    def stored_values(self) -> list[StoredValue]:
+        return [value for entry in self._entries.values() for value in entry.stored_values()]
+
+    def _note_uses(self, made: Sequence[MadeCall]) -> None:
+        """Keep the values that led to an effect for good: with other ones, an undo would ask to make it again."""
+        unused_for: dict[str, int | None] = {}
+        for item in made:
+            unused_for[source_of(item.call)] = 0
+            if item.kind in EFFECTS and not item.call.source:
+                unused_for = dict.fromkeys(unused_for)
+        for source, entry in self._entries.items():
+            if entry.unused_for is not None and entry.source in unused_for:
+                self._entries[source] = entry.model_copy(update={"unused_for": unused_for[entry.source]})
 
     def add_fork(self, calls: Sequence[Call]) -> None:
         """Add the effects that a fork has had for real."""
@@ -417,6 +456,7 @@ class LedgerBuilder:
                 continue  # the turn was started again, to get another reply
             entry = _entry_of(item, approvals.get(call.key))
             entry.has_asked = item.kind == "read" and call in asking
+            entry.unused_for = 0 if _may_drop(entry, call) else None
             if item.replaces is not None:
                 self._entries[item.replaces.source] = entry
             elif entry.guards or (entry.state == "known" and not entry.has_failed):
@@ -477,6 +517,15 @@ def _entry_of(item: MadeCall, approval: Call | None) -> EarlierCall:
     if approval is not None:
         _note_changes(entry, call, approval)
     return entry
+
+
+def _may_drop(entry: EarlierCall, call: Call) -> bool:
+    """Return True for a read with large values, unless it is cached, was edited by a reviewer or may ask a model."""
+    code = code_of(call)
+    if entry.kind != "read" or entry.guards or entry.changes or code is None or code.cache:
+        return False
+    is_large = sum(value.size for value in values_in(entry.changed)) >= _WORTH_DROPPING
+    return is_large and (originals.runs_code(call) or not entry.has_asked)
 
 
 def _note_changes(entry: EarlierCall, call: Call, approval: Call) -> None:

@@ -148,7 +148,10 @@ class SessionSteps:
         code = self.run.journal.services.code
         if code is None or role.kind not in ("model", "tool"):
             return role
-        recorded = code.for_model() if role.kind == "model" else code.for_tool(role.name, read_only=policy.read_only)
+        if role.kind == "model":
+            recorded = code.for_model()
+        else:
+            recorded = code.for_tool(role.name, read_only=policy.read_only, cache=policy.cache)
         return role.model_copy(update={"code": recorded})
 
     async def perform_call(

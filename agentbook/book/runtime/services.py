@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -84,6 +85,7 @@ class Runtime:
         run_of_cell: The id of the run that each notebook cell last started or found again, by `Origin.starter`.
         kept_reads: For each try and message whose answer a check has left as it was, the reads that differed.
         cell_messages: The messages that each conversation's newest handle of a cell follows, by its first try's id.
+        cleanups: The tasks that are dropping the values of old tries.
         last_writers: The writers that existed when the book began to close.
     """
 
@@ -105,6 +107,7 @@ class Runtime:
     run_of_cell: dict[str, str] = field(default_factory=dict[str, str])
     kept_reads: dict[str, dict[str, list[str]]] = field(default_factory=dict[str, dict[str, list[str]]])
     cell_messages: dict[str, set[str]] = field(default_factory=dict[str, set[str]])
+    cleanups: set[asyncio.Task[None]] = field(default_factory=set[asyncio.Task[None]])
     last_writers: list[Writer] = field(default_factory=list[Writer])
 
     @property

@@ -147,11 +147,13 @@ class CallCode(Part, frozen=True):
     Attributes:
         made_by: the provenance of the tool's function, or of the model.
         takes_key: True if the tool may use its idempotency key, so that it is safe only within one run.
+        cache: True if the tool declares ``cache=True``.
     """
 
     made_by: str
     read_only: bool = False
     takes_key: bool = False
+    cache: bool = False
 
 
 class CallReport:

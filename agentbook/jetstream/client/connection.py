@@ -472,8 +472,9 @@ class Connection:
         answer = await self.api.call(f"STREAM.PURGE.{self.names.stream(stream)}", body, timeout=30.0)
         return cast("int", answer["purged"])
 
-    async def delete(self, stream: str, seq: int) -> None:
-        await self.api.find(f"STREAM.MSG.DELETE.{self.names.stream(stream)}", {"seq": seq}, missing=NO_MESSAGE)
+    async def delete(self, stream: str, seq: int, *, erase: bool = True) -> None:
+        body: Json = {"seq": seq, "no_erase": not erase}
+        await self.api.find(f"STREAM.MSG.DELETE.{self.names.stream(stream)}", body, missing=NO_MESSAGE)
 
     async def subjects(self, stream: str, subject: str) -> dict[str, int]:
         """Return the number of messages on each subject that matches, according to the stream's leader."""

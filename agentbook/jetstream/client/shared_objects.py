@@ -13,12 +13,13 @@ import math
 import secrets
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
+from typing import Literal
 
 from agentbook.base.concurrency import for_each
 from agentbook.base.failpoints import failpoint
 from agentbook.jetstream.client.connection import Connection
-from agentbook.jetstream.client.refusals import Stored, StreamFull
+from agentbook.jetstream.client.refusals import ApiError, Stored, StreamFull
 from agentbook.jetstream.client.streams import PAYLOADS, REPLACE
 
 AT_ONCE = 16
@@ -34,7 +35,11 @@ _PAGE = 2**20
 """The bytes of one read. The server drops a client for which it has to buffer 64 MB, and `AT_ONCE` reads add up."""
 
 _DIGESTS_PER_MESSAGE = 1000
+_DELETED_SINGLY = 32
 _READS = 3
+
+Mark = Literal["reduced", "minimal"]
+"""``reduced``: the owner may have given up some objects. ``minimal``: it has given up all that it can."""
 
 
 class SharedObjects:
@@ -111,7 +116,22 @@ class SharedObjects:
 
     async def release(self, owner: str, *, upto: int | None = None) -> None:
         """End an owner's ownerships, or only those up to a sequence. The next `sweep` deletes its objects."""
-        await self._connection.purge(PAYLOADS, f"{self._uses}.owner.{owner}", before=0 if upto is None else upto + 1)
+        await self._connection.purge(PAYLOADS, f"{self._uses}.*.{owner}", before=0 if upto is None else upto + 1)
+
+    async def keep_only(self, owner: str, digests: Collection[str], read: Callable[[str], Awaitable[bytes]]) -> None:
+        """End an owner's other ownerships. It must store nothing meanwhile. Raises as `keep`."""
+        started = await self.mark(owner, "reduced")
+        await self.keep(owner, digests, read)  # first, so that these objects have an owner at every moment
+        await self.release(owner, upto=started - 1)
+
+    async def mark(self, owner: str, mark: Mark) -> int:
+        """Note a fact about an owner until it is released, and return the note's sequence."""
+        return (await self._connection.publish_decided(f"{self._uses}.{mark}.{owner}", b"")).seq
+
+    async def marks(self, owner: str) -> set[str]:
+        """Return an owner's marks, and ``owner`` if it owns anything."""
+        subjects = await self._connection.subjects(PAYLOADS, f"{self._uses}.*.{owner}")
+        return {subject.split(".")[-2] for subject in subjects}
 
     async def sweep(self) -> None:
         """Delete every object that has no owner. Any number of processes may do so at any time."""
@@ -125,12 +145,29 @@ class SharedObjects:
             await self._put(digest, removed[digest])
         unowned -= owned
         failpoint("before_sweep")
-
-        async def delete(digest: str) -> None:
-            await self._connection.purge(PAYLOADS, f"{self._objects}.{digest}.>", before=started)
-
-        await for_each(unowned, AT_ONCE, delete)
+        await self._delete(unowned, before=started)
         await self._connection.purge(PAYLOADS, announcement)
+
+    async def _delete(self, digests: set[str], *, before: int) -> None:
+        """Delete the large objects first, and then some small ones by sequence, so that the disk is freed at once.
+
+        After a purge, the server shrinks its files only every two minutes, and a script may not live that long. After
+        a deletion it shrinks that message's file, which is where the ownerships and other small survivors are.
+        """
+        connection = self._connection
+        whole = await connection.subjects(PAYLOADS, f"{self._objects}.*.1.0")
+        small = sorted(digests.intersection(map(_digest_in, whole)))[:_DELETED_SINGLY]
+
+        async def purge(digest: str) -> None:
+            await connection.purge(PAYLOADS, f"{self._objects}.{digest}.>", before=before)
+
+        await for_each(digests.difference(small), AT_ONCE, purge)
+        for digest in small:
+            stored = await connection.last(PAYLOADS, f"{self._objects}.{digest}.1.0")
+            if stored is not None and stored.seq < before:
+                with suppress(ApiError):  # another sweep was faster. In any case, the purge follows
+                    await connection.delete(PAYLOADS, stored.seq, erase=False)
+            await purge(digest)
 
     async def _announce(self, announcement: str, digests: set[str]) -> tuple[int, dict[str, bytes]]:
         """Return the announcement's sequence, and the unowned objects that had to make room for it in a full store."""
@@ -163,7 +200,7 @@ class SharedObjects:
     async def digests(self) -> set[str]:
         """Return the digests of all stored objects, including incomplete ones."""
         chunks = await self._connection.subjects(PAYLOADS, f"{self._objects}.>")
-        return {subject.split(".")[-3] for subject in chunks}
+        return set(map(_digest_in, chunks))
 
     async def owners(self) -> dict[str, Stored]:
         """Return each owner with its latest ownership."""
@@ -186,6 +223,10 @@ class SharedObjects:
 def _joined(chunks: dict[int, bytes], digest: str) -> bytes | None:
     data = b"".join(chunks[index] for index in sorted(chunks))
     return data if hashlib.sha256(data).hexdigest() == digest else None
+
+
+def _digest_in(subject: str) -> str:
+    return subject.split(".")[-3]
 
 
 def _place_of(subject: str) -> tuple[int, int]:
