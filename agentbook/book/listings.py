@@ -23,6 +23,7 @@ from agentbook.durable.runs.pending import Waiting
 from agentbook.durable.runs.run_index import Report, RunIndex, no_report
 from agentbook.durable.runs.snapshots import RunSnapshot, batch_of
 from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.streams import stored_bytes
 from agentbook.views.untrusted_text import gist, visible
 from agentbook.views.words import instant, plural, still_waits
 
@@ -220,7 +221,7 @@ async def _static_dashboard(connection: Connection) -> Dashboard:
 
     runs, others = await read_once(connection, _LINES)
     lines = [_line(info) for info in await _infos(connection, runs)]
-    return views.dashboard.dashboard(lines + others, _LINES)
+    return replace(views.dashboard.dashboard(lines + others, _LINES), stored=await stored_bytes(connection))
 
 
 def _with_tokens(table: Dashboard, book: Book | None, tokens: dict[str, int | None]) -> dict[str, str]:

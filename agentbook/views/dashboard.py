@@ -29,6 +29,7 @@ from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
 
 from agentbook.base.ids import is_generated_id, try_number
+from agentbook.base.media_types import size_in_words
 from agentbook.durable.journal.records import TERMINAL
 from agentbook.durable.runs.snapshots import CODE_LABEL, REPLACED, RunSnapshot
 from agentbook.durable.runs.status_words import word_of
@@ -217,6 +218,7 @@ class Dashboard:
         missing: the segments of the index to read next, because they may have runs that belong in `lines`.
         note: the text below a static table, instead of the number of runs that are not shown.
         progress: while a search or a sort is incomplete, its activity, the runs that are done, and their total.
+        stored: the bytes that the server stores for the book; 0 if that is not known.
     """
 
     lines: tuple[RunLine, ...] = ()
@@ -229,6 +231,7 @@ class Dashboard:
     missing: tuple[int, ...] = ()
     note: str = ""
     progress: tuple[str, int, int] | None = None
+    stored: int = 0
 
     @property
     def title(self) -> str:
@@ -241,6 +244,8 @@ class Dashboard:
         if self.query.pending:
             return "" if self.people else NOTHING_PENDING
         parts = [f"{self.counts[status]:,} {words.status(status)}" for status in SIGNS if self.counts.get(status)]
+        if parts and self.stored and not self.query.batch:
+            parts.append(f"{size_in_words(self.stored)} stored")
         return " · ".join(parts) or self.query.empty
 
     @property

@@ -16,6 +16,7 @@ from pydantic import JsonValue
 
 from agentbook.base.errors import AgentbookError, JournalError
 from agentbook.base.ids import root_of
+from agentbook.base.media_types import size_in_words
 from agentbook.base.usage import NO_USAGE, Usage, total_usage
 from agentbook.book import Book
 from agentbook.book.live.dashboard_runs import DashboardRuns, has_row
@@ -26,15 +27,17 @@ from agentbook.book.reading.progress import REFRESH_SECONDS
 from agentbook.durable.journal.records import decode, paid_usage
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
+from agentbook.durable.runs.consumer import SERVER_ERRORS
 from agentbook.durable.runs.run_index import IndexEntry
 from agentbook.durable.runs.snapshots import RunSnapshot
-from agentbook.jetstream.client.streams import JOURNAL, RUNS
+from agentbook.jetstream.client.streams import JOURNAL, RUNS, stored_bytes
 from agentbook.views import markdown
 from agentbook.views.dashboard import Dashboard, RunLine, RunQuery, dashboard, in_one_line, line_of
 
 log = logging.getLogger(__name__)
 
 _RUNS_BATCH_SECONDS = 0.1
+_SIZE_SECONDS = 5.0
 _ASKS_SECONDS = 2.0
 _ASKS_SHARE = 20  # rereading pending requests takes at most a twentieth of the time
 
@@ -73,6 +76,7 @@ class LiveRuns:
         self._uncounted: list[str] = []
         self._must_recount = False
         self._trouble = ""
+        self._size = 0
         self._listeners: dict[int, Callable[[], None]] = {}
         self._changed = asyncio.Event()
         self._ready = asyncio.Event()
@@ -92,7 +96,8 @@ class LiveRuns:
         return self.now(limit, query)
 
     def _select(self, limit: int, query: RunQuery) -> Dashboard:
-        return dashboard([*self._lines.values(), *self._source.unread], limit, query, trouble=self._trouble)
+        shown = dashboard([*self._lines.values(), *self._source.unread], limit, query, trouble=self._trouble)
+        return replace(shown, stored=self._size)
 
     async def _read_older(self) -> None:
         try:
@@ -158,6 +163,7 @@ class LiveRuns:
             group.create_task(self._read())
             group.create_task(self._watch_connection())
             group.create_task(self._poll_asks())
+            group.create_task(self._poll_size())
             await self._ready.wait()
             while True:
                 self._changed.clear()
@@ -184,6 +190,7 @@ class LiveRuns:
         while not self._ready.is_set():
             try:
                 reached = await self._source.start()
+                await self._read_size()
                 self._ready.set()
             except JournalError as error:
                 log.debug("could not read the runs: %s", error)
@@ -241,6 +248,22 @@ class LiveRuns:
             if self._asks_read:
                 self._asks_read.clear()
                 self._changed.set()
+
+    async def _poll_size(self) -> None:
+        """Poll for the book's size, because a deletion changes no snapshot."""
+        while True:
+            await asyncio.sleep(_SIZE_SECONDS)
+            await self._read_size()
+
+    async def _read_size(self) -> None:
+        try:
+            size = await stored_bytes(self.book.core.connection)
+        except SERVER_ERRORS as error:
+            log.debug("could not read the book's size, will retry: %s", error)
+            return
+        if size_in_words(size) != size_in_words(self._size):
+            self._size = size
+            self._changed.set()
 
     async def _read_asks(self) -> None:
         started = time.monotonic()

@@ -298,6 +298,12 @@ def configuration(connection: StreamClient, base: str) -> Json:
     }
 
 
+async def stored_bytes(connection: StreamClient) -> int:
+    """Return the size of the book as the server counts it: before compression, and for one replica."""
+    infos = await asyncio.gather(*(connection.info(base) for base in layout(connection.names)))
+    return sum(cast("dict[str, int]", info["state"])["bytes"] for info in infos)
+
+
 async def read_book_id(connection: StreamClient) -> str:
     """Return the book's recorded id, or derive one from the creation time of its journal stream."""
     info = await connection.info(JOURNAL)
