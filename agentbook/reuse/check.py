@@ -7,9 +7,9 @@ first call that has none ends the check (internals/tries.md, Reading again).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from itertools import pairwise
 from typing import Any
 
@@ -35,6 +35,7 @@ from agentbook.history.calls import Call
 from agentbook.history.exchanges import by_message
 from agentbook.history.run_history import History
 from agentbook.jetstream.client.connection import Connection
+from agentbook.models.default_clients import dialect_key
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.reuse import originals
 from agentbook.reuse.call_code import TurnCode, is_edited
@@ -162,7 +163,7 @@ class Check(DryRun):
         self._enter_run()
         runs = ChildRuns(self._connection)  # they advance without an engine
         self.run = await runs.begin(self.run)
-        with Checking():
+        with Checking(cache(partial(_dialects_in, self.past.calls.values()))):
             while True:
                 await self._execute_turn()
                 last = await storage.last_record(self._connection, self.run.run, self.run.step_name)
@@ -212,6 +213,18 @@ class Check(DryRun):
         if key and key not in self.permitted:
             self._has_held.set()
             await super()._hold(name, key)
+
+
+def _dialects_in(calls: Iterable[Call]) -> dict[str, dict[str, object]]:
+    """Return `Checking.dialects`, from one request of each run and model."""
+    models = {(call.run, call.name): call for call in calls if call.kind == "model"}
+    requests = filter(None, (call.request for call in models.values()))
+    return {
+        dialect_key(request.model, request.server, request.declared_tools): {
+            tool.name: tool.schema for tool in request.tools
+        }
+        for request in requests
+    }
 
 
 class _CheckInterceptor(Copier):

@@ -11,6 +11,7 @@ from agentbook.base import codec
 from agentbook.base.wrappers import try_wrap_foreign
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.models import ProviderModel
+from agentbook.models.api_keys import redact_environment
 from agentbook.models.plain_values import check_prompt, files_in, of_stored
 
 Runnable = BaseAgent | Handler[Any] | WorkflowFunction
@@ -44,9 +45,24 @@ def check_message(what: object, content: object) -> None:
             what.model.check_file(file)
 
 
-def prepare(what: Runnable, redactor: Redactor) -> None:
-    if isinstance(what, BaseAgent):
+def prepare(what: Runnable, redactor: Redactor, *, sends: bool = True) -> None:
+    """Call `BaseAgent.prepare` of an agent and its sub-agents. Unless it `sends` requests, spare it an SDK's import."""
+    if not isinstance(what, BaseAgent):
+        return
+    if not sends and _is_known_without_sdk(what):
+        redact_environment(redactor)
+    else:
         what.prepare(redactor)
-        for tool in what.tools:
-            if isinstance(tool, SubAgent):
-                prepare(tool.agent, redactor)
+    for tool in what.tools:
+        if isinstance(tool, SubAgent):
+            prepare(tool.agent, redactor, sends=sends)
+
+
+def can_spare_sdk(what: Runnable) -> bool:
+    """Return whether `prepare` does less for an agent, or one of its sub-agents, if it sends nothing."""
+    tools = what.tools if isinstance(what, BaseAgent) else ()
+    return _is_known_without_sdk(what) or any(can_spare_sdk(tool.agent) for tool in tools if isinstance(tool, SubAgent))
+
+
+def _is_known_without_sdk(what: Runnable) -> bool:
+    return isinstance(what, Agent) and isinstance(what.model, ProviderModel) and what.model.is_known_without_client

@@ -15,7 +15,7 @@ from pydantic import JsonValue
 from agentbook.agents.authoring import BaseAgent, Runnable
 from agentbook.agents.authoring.agents import RemoteAgent
 from agentbook.agents.authoring.reloading import outdated_tools
-from agentbook.agents.authoring.runnables import check_message, declared_in, prepare
+from agentbook.agents.authoring.runnables import can_spare_sdk, check_message, declared_in, prepare
 from agentbook.agents.worker.who_executes_a_run import (
     Started,
     ask_owner,
@@ -212,6 +212,8 @@ class Definitions:
 
         agent = variables_named(run.type).get(started.variable or "", started.what)
         if agent is started.what:
+            if can_spare_sdk(agent):  # its cell has only shown the recorded answer
+                prepare(agent, self._runtime.redactor)
             # Scheduled again, in case an edit was undone.
             self._runtime.service.call(self._runtime.worker.known.schedule, run, started, mode)
             warn_of_outdated_tools(agent)
