@@ -29,6 +29,14 @@ def ipython_shell() -> Any:
     return None if get_ipython is None else get_ipython()
 
 
+def kernel_request() -> dict[str, Any]:
+    """Return the message that the kernel is handling. Outside a kernel, it is empty."""
+    shell: Any = ipython_shell()
+    if not hasattr(shell, "get_parent"):
+        return {}
+    return shell.get_parent() or {}  # ipykernel 6 has None before the first cell
+
+
 def ipython_display(value: object, **options: object) -> Any:
     """Call IPython's ``display``, and return its handle. The caller must know that it runs in IPython."""
     return sys.modules["IPython.display"].display(value, **options)

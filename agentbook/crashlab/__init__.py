@@ -24,10 +24,15 @@ because the outcome is unknown and this tool has ``on_unknown="halt"``:
 
 from __future__ import annotations
 
-from agentbook.crashlab.explorer import explore
-from agentbook.crashlab.faults import Fault, crash, failpoints, parse_fault, stall
-from agentbook.crashlab.processes import HolderProcess, TwoHolders, empty_book, holder, two_holders
-from agentbook.crashlab.trials import Exploration, Trial
+from typing import TYPE_CHECKING
+
+from agentbook.base.lazy_names import lazy_names
+
+if TYPE_CHECKING:
+    from agentbook.crashlab.explorer import explore
+    from agentbook.crashlab.faults import Fault, crash, failpoints, parse_fault, stall
+    from agentbook.crashlab.processes import HolderProcess, TwoHolders, empty_book, holder, two_holders
+    from agentbook.crashlab.trials import Exploration, Trial
 
 __all__ = [
     "Exploration",
@@ -44,3 +49,18 @@ __all__ = [
     "stall",
     "two_holders",
 ]
+
+if not TYPE_CHECKING:  # a type checker would accept any name
+    __getattr__ = lazy_names(
+        __name__,
+        {
+            ".explorer": ["explore"],
+            ".faults": ["Fault", "crash", "failpoints", "parse_fault", "stall"],
+            ".processes": ["HolderProcess", "TwoHolders", "empty_book", "holder", "two_holders"],
+            ".trials": ["Exploration", "Trial"],
+        },
+    )
+
+
+def __dir__() -> list[str]:
+    return __all__

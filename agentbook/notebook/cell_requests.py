@@ -3,84 +3,27 @@
 from __future__ import annotations
 
 import secrets
-import time
-from collections import Counter
-from dataclasses import dataclass, field
-from datetime import datetime
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from agentbook.base.errors import UsageError
 from agentbook.base.ids import CELL_REQUEST, first_try, text_token
+from agentbook.base.optional_libraries import kernel_request
 from agentbook.book import Book, Run
-from agentbook.book.runtime.notebook_origin import cell_named_in, here, is_unattended, kernel_request, whose
+from agentbook.book.runtime.notebook_origin import cell_named_in, here, is_unattended, whose
 from agentbook.book.runtime.saved_cells import editor
 from agentbook.book.tries import newest_try
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import Origin, RunSnapshot
 from agentbook.notebook import receipts
+from agentbook.notebook.executed_cells import Timing, execution, trail
 from agentbook.notebook.receipts import Receipt
 
-trail: list[str] = [""]
-"""One digest per executed cell, covering the cell's text and that of all cells executed before it."""
-
-
-_QUEUING_SECONDS = 2.0
 _NAMED_RUNS = 3
 
 
-class _Timing(NamedTuple):
-    """The seconds at which a cell was sent, by the front end's clock if it says so, and started, by the kernel's."""
-
-    sent: float | None = None
-    started: float = 0.0
-
-    def was_queued_with(self, earlier: _Timing) -> bool:
-        """Return whether the front end sent both cells at once. Otherwise it has waited while the earlier one ran."""
-        if self.sent is None or earlier.sent is None or self is earlier:
-            return False
-        return self.sent - earlier.sent < min(_QUEUING_SECONDS, (self.started - earlier.started) / 2)
-
-
-@dataclass(slots=True)
-class _Execution:
-    """The cell that is executing.
-
-    Attributes:
-        calls: how often it has called each magic, and each magic with one text.
-        opened: the conversations that it has started or found again, by their first try.
-        messages: the request ids of the messages that it has sent or found again.
-    """
-
-    source: str = ""
-    timing: _Timing = field(default_factory=_Timing)
-    calls: Counter[str] = field(default_factory=Counter[str])
-    opened: set[str] = field(default_factory=set[str])
-    messages: set[str] = field(default_factory=set[str])
-
-
-_execution = _Execution()
-
 _claims: dict[tuple[str, str], dict[str, str]] = {}
 """For each conversation and text, the request id of each magic that has sent that text in this kernel."""
-
-
-def note_cell(text: str) -> None:
-    """Record that a cell starts to execute."""
-    trail.append(text_token(trail[-1] + text.strip()))
-    _execution.source = text.strip()
-    editor.note(kernel_request())
-    receipts.follow_saved_file()
-    sent = kernel_request().get("header", {}).get("date")
-    _execution.timing = _Timing(sent.timestamp() if isinstance(sent, datetime) else None, time.monotonic())
-    _execution.calls.clear()
-    _execution.opened.clear()
-    _execution.messages.clear()
-
-
-def is_new_in_vs_code() -> bool:
-    """Return whether VS Code has sent the executing cell, and `note_cell` is still to come. False for a nested cell."""
-    return editor.is_new(kernel_request())
 
 
 def executing_cell() -> Origin:
@@ -89,7 +32,7 @@ def executing_cell() -> Origin:
 
 def _name_in_kernel() -> str:
     """Return a name for the executing cell that needs no stable id, and is valid until the kernel restarts."""
-    return cell_named_in(kernel_request()) or (trail[-1] if is_unattended() else _execution.source)
+    return cell_named_in(kernel_request()) or (trail[-1] if is_unattended() else execution.source)
 
 
 def _is_identified(origin: Origin) -> bool:
@@ -107,28 +50,28 @@ class _Conversations:
     def __init__(self) -> None:
         self._first_cells: dict[str, str] = {}
         self._shown: dict[str, set[str]] = {}
-        self._opened_at: dict[str, _Timing] = {}
+        self._opened_at: dict[str, Timing] = {}
 
     def note_opening(self, run: str) -> None:
         """Note that the executing cell has the first message of a conversation."""
         line = first_try(run)
         # Two cells of one Run All may have the first text of a named run.
         opened = self._opened_at.get(line)
-        if not (self.is_taken(run) or (opened and _execution.timing.was_queued_with(opened))):
+        if not (self.is_taken(run) or (opened and execution.timing.was_queued_with(opened))):
             self._shown[line] = set()
-            self._opened_at[line] = _execution.timing
+            self._opened_at[line] = execution.timing
         self._first_cells[line] = _name_in_kernel()
-        _execution.opened.add(line)
+        execution.opened.add(line)
 
     def note_message(self, run: str, message: str) -> None:
         self._shown.get(first_try(run), set()).add(plain_id(message))
-        _execution.messages.add(plain_id(message))
+        execution.messages.add(plain_id(message))
 
     def is_taken(self, run: str) -> bool:
         """Return whether a conversation is known to be that of another ``%%turn``: in this cell, or in one above."""
         if is_unattended() and not executing_cell().cell:
             return first_try(run) in self._first_cells
-        return first_try(run) in _execution.opened
+        return first_try(run) in execution.opened
 
     def is_opened_by_this_cell(self, run: str) -> bool:
         return self._first_cells.get(first_try(run)) == _name_in_kernel()
@@ -142,7 +85,7 @@ class _Conversations:
         opened = self._opened_at.get(first_try(run))
         if opened is None:
             return False
-        if is_unattended() or _execution.timing.was_queued_with(opened):
+        if is_unattended() or execution.timing.was_queued_with(opened):
             return True
         # VS Code sends each cell when the previous one has ended.
         return editor.has_run_down_from(self._first_cells[first_try(run)], Path(executing_cell().notebook))
@@ -230,9 +173,9 @@ class CellRequest:
         self._magic = magic
         self._word = word
         self._text = text_token(f"{magic} {text}")
-        _execution.calls.update([magic, self._text])
-        self._slot = f"{magic} {_execution.calls[magic]}"
-        self._repeat = _execution.calls[self._text]
+        execution.calls.update([magic, self._text])
+        self._slot = f"{magic} {execution.calls[magic]}"
+        self._repeat = execution.calls[self._text]
         self._cell = _name_in_kernel()
         self._sender = f"{self._cell} {self._repeat}"
         self._starter: str | None = None
@@ -358,7 +301,7 @@ class CellRequest:
         request = self.id_for(run)
         of_line = [receipt for receipt in reversed(self._known(run)) if receipt.line == first_try(run)]
         # If a line was deleted from the cell, this magic has the slot of one that is still there.
-        unclaimed = [receipt for receipt in of_line if receipt.request not in _execution.messages]
+        unclaimed = [receipt for receipt in of_line if receipt.request not in execution.messages]
         return [receipt for receipt in unclaimed if receipt.request == request or receipt.slot == self._slot]
 
     def own_ids(self, run: str) -> list[str]:

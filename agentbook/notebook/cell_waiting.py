@@ -8,14 +8,12 @@ from concurrent import futures
 from concurrent.futures import Future
 
 from IPython.core.error import UsageError as MagicError
-from rich.console import Console
 
 from agentbook.base import codec
 from agentbook.base.errors import AgentbookError, UsageError
 from agentbook.base.ids import OPENING
 from agentbook.base.notices import echo
 from agentbook.book import Run
-from agentbook.book.live.call_log import showing_calls
 from agentbook.book.reading.outcome import answer_to, until_done_or_asking
 from agentbook.book.run import snapshot_of
 from agentbook.book.runtime.loop_thread import awaited, detached, interrupted, process_kind, waiting_for_book
@@ -114,6 +112,10 @@ async def _wait_in_kernel(run: Run, shown: Future[None]) -> object:
 
 def _wait_in_terminal(run: Run, shown: Future[None]) -> object:
     """Block, because Ctrl-C does not end an ``await`` in IPython's terminal: it only stops the event loop."""
+    from rich.console import Console
+
+    from agentbook.book.live.call_log import showing_calls
+
     with showing_calls(run, Console()):
         if _has_crashed(run, laboratory.wait_for_fault(run, math.inf), shown):
             return None

@@ -7,7 +7,7 @@ from __future__ import annotations
 import sys
 import time
 from bdb import BdbQuit
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from traceback import walk_tb
 from types import TracebackType
@@ -20,7 +20,6 @@ from agentbook.base.ids import root_of
 from agentbook.base.notices import echo
 from agentbook.base.tracebacks import is_user_frame
 from agentbook.book.runtime.loop_thread import interrupted, waiting_for_book
-from agentbook.book.waiting import breakpoints
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.debugging import failure_listeners, post_mortems
 from agentbook.durable.journal.error_locations import is_user_file
@@ -112,14 +111,14 @@ def _open(failure: _Failure) -> None:
     debugger.interaction(None, traceback)
 
 
-def _attach() -> None:
+def _attach(stops: Callable[[], Iterable[Any]]) -> None:
     """Keep the cell running, so that debuggers can prompt in it, until the stopped calls have ended."""
     calls: set[CallOutput] = set()
     last_stop = time.monotonic()
     try:
         with waiting_for_book():
             while time.monotonic() < last_stop + _STEP_SECONDS or any(call.is_open for call in calls):
-                for stop in breakpoints.stops():
+                for stop in stops():
                     last_stop = time.monotonic()
                     if stop.output is not None:
                         calls.add(stop.output)
@@ -131,11 +130,13 @@ def _attach() -> None:
 def _debug(shell: Any, original: Callable[..., None], force: bool = False) -> None:
     if not (force or shell.call_pdb):
         return
+    from agentbook.book.waiting.breakpoints import stops
+
     raised = sys.exception()  # with `%pdb on`, the shell calls this while it handles a cell's exception
     _last.note_cell(raised)
     failure = _last.failure
-    if raised is None and breakpoints.stops():
-        _attach()
+    if raised is None and stops():
+        _attach(stops)
     elif failure is not None:
         _open(failure)
     else:

@@ -1,32 +1,35 @@
 # pyright: basic
-"""Loading and unloading of the extension. IPython's shell is untyped."""
+"""Loading and unloading of the extension. IPython's shell is untyped.
+
+Loading imports only the hooks, and no book, journal or view (internals/notebook.md, Imports).
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import sys
+from typing import TYPE_CHECKING, Any
 
 from IPython.core.getipython import get_ipython
 from IPython.display import clear_output
 
 from agentbook.base.errors import StepMismatch
-from agentbook.book import book, run
 from agentbook.book.reading.live_display import live_views
+from agentbook.book.waiting import front_end
 from agentbook.notebook import debug_magic, loading_card
-from agentbook.notebook.cell_requests import is_new_in_vs_code, note_cell, trail
-from agentbook.notebook.completion import register_completer, unregister_completer
-from agentbook.notebook.live_widgets import widget_of
+from agentbook.notebook.executed_cells import is_new_in_vs_code, note_cell, trail
+from agentbook.notebook.lazy_magics import register_completer, register_magics, unregister_completer, unregister_magics
 from agentbook.notebook.magic_lines import await_magics, keep_question_marks
-from agentbook.notebook.magics import MAGICS
 from agentbook.notebook.tool_output import capture, release
-from agentbook.notebook.widgets import RunCard, cards_of_cell, find_card, save_after_wait
 
 if TYPE_CHECKING:
     from IPython.core.interactiveshell import ExecutionInfo, ExecutionResult, InteractiveShell
 
+    from agentbook.book import Book, Run
+
 
 def load(shell: InteractiveShell) -> None:
     unload(shell)
-    shell.register_magics(*MAGICS)
+    register_magics(shell)
     register_completer(shell)
     shell.input_transformers_post.append(await_magics)
     shell.input_transformers_cleanup.append(keep_question_marks)
@@ -37,7 +40,7 @@ def load(shell: InteractiveShell) -> None:
     shell.events.callbacks["pre_run_cell"].insert(0, _before_cell)
     shell.events.register("post_run_cell", _after_cell)
     shell.events.register("post_run_cell", _define_book)
-    live_views.update(widget=widget_of, waited=save_after_wait, find_card=find_card)
+    live_views.update(widget=_widget_of, waited=_save_after_wait, find_card=_find_card)
     loading_card.enable_in_cell()  # the cell that loads the extension may also start a run
     capture(shell)
     debug_magic.extend(shell)
@@ -50,14 +53,36 @@ def unload(shell: InteractiveShell) -> None:
         shell.events.unregister("pre_run_cell", _before_cell)
         shell.events.unregister("post_run_cell", _after_cell)
         shell.events.unregister("post_run_cell", _define_book)
-    for magics in MAGICS:
-        for kind, names in magics.magics.items():
-            for name in names:
-                shell.magics_manager.magics[kind].pop(name, None)
+    unregister_magics(shell)
     unregister_completer(shell)
     live_views.clear()
     release(shell)
     debug_magic.restore(shell)
+
+
+def _widget_of(subject: object) -> Any:
+    from agentbook.notebook.live_widgets import widget_of
+
+    return widget_of(subject)
+
+
+def _save_after_wait(run: Run) -> None:
+    if front_end.widgets:
+        from agentbook.notebook.widgets import save_after_wait
+
+        save_after_wait(run)
+
+
+async def _find_card(run: Run) -> object:
+    if not front_end.widgets:  # otherwise the import below would block the service loop
+        return None
+    from agentbook.notebook.widgets import find_card
+
+    return await find_card(run)
+
+
+def _open_books() -> list[Book]:
+    return getattr(sys.modules.get("agentbook.book.book"), "open_books", [])
 
 
 def _before_cell(info: ExecutionInfo) -> None:
@@ -65,20 +90,20 @@ def _before_cell(info: ExecutionInfo) -> None:
         # VS Code keeps a cell's old outputs if an earlier cell's card is updated just as this one is sent.
         clear_output()
     note_cell(info.raw_cell or "")
-    cards_of_cell.clear()
     loading_card.enable_in_cell()
 
 
 def _define_book(_: object) -> None:
     """Assign the open book to `book`, which every hint refers to, unless the user has a variable of that name."""
     shell = get_ipython()
-    if shell is None or not book.open_books:
+    books = _open_books()
+    if shell is None or not books:
         return
     # IPython lists the variables that the user has not defined in `user_ns_hidden`.
     ours = shell.user_ns_hidden.get("book")
-    is_stale = ours is not None and ours is shell.user_ns.get("book") and ours not in book.open_books
+    is_stale = ours is not None and ours is shell.user_ns.get("book") and ours not in books
     if is_stale or "book" not in shell.user_ns:
-        shell.push({"book": book.current()}, interactive=False)
+        shell.push({"book": books[-1]}, interactive=False)
 
 
 def _after_cell(result: ExecutionResult | None) -> None:
@@ -86,9 +111,11 @@ def _after_cell(result: ExecutionResult | None) -> None:
     if result is None:
         return
     refused = _refused_runs(result.error_in_exec)
-    for open_book in book.open_books:
+    for open_book in _open_books():
         for run_id in refused.intersection(open_book.core.cells.refused):
-            RunCard(run.Run(open_book, run_id)).show()
+            from agentbook.book import Run
+
+            _widget_of(Run(open_book, run_id)).show()
 
 
 def _refused_runs(error: object) -> set[str]:

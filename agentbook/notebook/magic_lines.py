@@ -8,12 +8,14 @@ import keyword
 import re
 import shlex
 from collections.abc import Collection
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from IPython.core.error import UsageError
 
 from agentbook.base import system
-from agentbook.book.commands.options import Options
+
+if TYPE_CHECKING:
+    from agentbook.book.commands.options import Options
 
 _QUESTION = re.compile(r"(\s*(?:\w+\s*=\s*)?)%(steer|followup|cancel) +(\S.*\?)\s*")
 

@@ -17,6 +17,7 @@ from agentbook.base.ids import CELL_RECEIPTS, first_try, text_token
 from agentbook.book import Book
 from agentbook.book.runtime.saved_cells import editor
 from agentbook.durable.runs.snapshots import Origin
+from agentbook.notebook.executed_cells import cell_listeners
 
 log = logging.getLogger(__name__)
 
@@ -136,6 +137,9 @@ def follow_saved_file() -> None:
                 except AgentbookError as error:  # the cell still finds the receipt by its text
                     log.info("Could not note the id of a saved cell: %s", error)
             del _unsaved[cell]
+
+
+cell_listeners.append(follow_saved_file)
 
 
 def _watch_saved_file() -> None:

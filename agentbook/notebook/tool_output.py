@@ -18,9 +18,8 @@ from wrapt import register_post_import_hook
 
 from agentbook.base.notices import is_notice
 from agentbook.book.runtime.loop_thread import on_our_loops
-from agentbook.book.waiting.breakpoints import is_prompting
 from agentbook.durable.calls.call_output import CallOutput
-from agentbook.models.messages import Image
+from agentbook.durable.calls.debugging import is_prompting
 
 _MAX_WRITES = 200
 
@@ -63,6 +62,8 @@ def _format(original: Any, value: object, *args: Any, **options: Any) -> object:
     output = CallOutput.current()
     if output is None or is_prompting():
         return original(value, *args, **options)
+
+    from agentbook.models.messages import Image
 
     def picture_or_text(value: object) -> object:
         bundle = original(value, include=["image/png", "image/jpeg", "text/markdown", "text/plain"])[0]

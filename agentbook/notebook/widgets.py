@@ -61,6 +61,7 @@ from agentbook.durable.journal.records import timestamp
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.notebook.cell_endings import protect_cell_endings
+from agentbook.notebook.executed_cells import cell_listeners
 from agentbook.notebook.widget_assets import WidgetAssets, shared_assets
 from agentbook.views import card_file, messages, words
 from agentbook.views.card import Found, Frame, TabName, for_execution
@@ -104,6 +105,7 @@ _sharing = threading.Lock()
 
 cards_of_cell: list[CardWidget] = []
 """The cards that the running cell has displayed."""
+cell_listeners.append(cards_of_cell.clear)
 
 
 class _Script:

@@ -7,6 +7,8 @@ from support.kernels import Kernel
 
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded
+from agentbook.notebook import magics
+from agentbook.notebook.lazy_magics import NAMES
 
 MAGICS = [
     "agentbook",
@@ -42,6 +44,11 @@ def hooks(kernel):
         " sum(hasattr(each, 'is_agentbook') for each in get_ipython().Completer.custom_matchers),"
         " [type(each).__name__ for each in (sys.stdout, getattr(sys.stdout, 'stream', None))], not live_views)"
     )
+
+
+def test_every_magic_is_registered_by_its_name():
+    for kind, names in NAMES.items():
+        assert sorted(names) == sorted(name for owner in magics.MAGICS for name in owner.magics[kind])
 
 
 def test_loading_twice_is_loading_once(kernel):

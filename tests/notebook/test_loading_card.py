@@ -65,7 +65,7 @@ def test_a_cell_shows_a_card_before_it_imports_a_client(new_kernel):
     new_kernel.until(lambda: OPENAI in loading_texts(first))
     new_kernel.open_gate("import")
     assert first.wait().answer == "Hello."
-    assert loading_texts(first) == ["Opening the book…", "", OPENAI, ""]
+    assert loading_texts(first) == ["Loading agentbook…", "", "Opening the book…", "", OPENAI, ""]
     updates = [output.content["data"] for output in first.outputs if output.kind == "update_display_data"]
     saved = [{"output_type": "display_data", "data": data} for data in updates]
     assert comparable("", saved) == [], "nbval gets no loading card, and must not miss the saved one"

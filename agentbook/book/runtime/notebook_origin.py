@@ -17,7 +17,7 @@ from typing import Any, Literal
 
 from agentbook.base import system
 from agentbook.base.ids import text_token
-from agentbook.base.optional_libraries import ipython_shell
+from agentbook.base.optional_libraries import ipython_shell, kernel_request
 from agentbook.book.runtime.loop_thread import process_kind
 from agentbook.book.runtime.marimo_cells import app_visitor
 from agentbook.book.runtime.saved_cells import cells_of, editor
@@ -79,14 +79,6 @@ def why_no_check() -> str:
 def is_unattended() -> bool:
     """Return whether a program such as nbclient executes the notebook, and so executes each cell only once."""
     return kernel_request().get("content", {}).get("allow_stdin") is False
-
-
-def kernel_request() -> dict[str, Any]:
-    """Return the message that the kernel is handling. Outside a kernel, it is empty."""
-    shell: Any = ipython_shell()
-    if not hasattr(shell, "get_parent"):
-        return {}
-    return shell.get_parent() or {}  # ipykernel 6 has None before the first cell
 
 
 def own_name(name: str) -> str:

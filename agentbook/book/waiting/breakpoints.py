@@ -29,7 +29,7 @@ from agentbook.base.tracebacks import has_user_frame
 from agentbook.book.runtime.loop_thread import lasting_waits, on_our_loops
 from agentbook.book.waiting.front_end import END_OF_INPUT, KernelCell, Terminal, front_end_of_caller, keyboard
 from agentbook.durable.calls.call_output import CallOutput
-from agentbook.durable.calls.debugging import debugged_time
+from agentbook.durable.calls.debugging import debugged_time, is_prompting, prompting_threads
 from agentbook.durable.calls.scopes import RunScope, Scope
 from agentbook.reuse.forks import detached_run
 
@@ -126,13 +126,13 @@ class Stop:
             debugger.stdin = _CellInput(front_end, PREFIX + debugger.prompt, self._front_end, debugger.stdout)
             debugger.prompt = ""
             debugger.use_rawinput = False
-        _state.prompting = threading.current_thread()
+        prompting_threads.add(threading.current_thread())
         try:
             for message in _state.messages.pop(debugger, ()):
                 message()
             interaction()
         finally:
-            _state.prompting = None
+            prompting_threads.discard(threading.current_thread())
             debugger.stdin, debugger.prompt, debugger.use_rawinput = original
             _state.note_command(debugger)
 
@@ -166,7 +166,6 @@ class _Debuggers:
     """The state that the debuggers of this process share.
 
     Attributes:
-        prompting: the thread whose debugger has the prompt.
         messages: what each debugger has said before its prompt, such as ``--Return--``.
         in_threads: the debuggers that have stopped in a run's code, outside the main thread.
         needs_keyboard: True if a standard input that is no terminal will never bring a command.
@@ -174,7 +173,6 @@ class _Debuggers:
 
     def __init__(self) -> None:
         self.stops: list[Stop] = []
-        self.prompting: threading.Thread | None = None
         self.messages: WeakKeyDictionary[Any, list[Callable[[], None]]] = WeakKeyDictionary()
         self.in_threads: WeakSet[Any] = WeakSet()
         self.needs_keyboard = False
@@ -197,11 +195,6 @@ _state = _Debuggers()
 def stops() -> list[Stop]:
     """Return the threads that are stopped at a breakpoint."""
     return _state.stops.copy()
-
-
-def is_prompting() -> bool:
-    """Return whether this thread is at a debugger's prompt. What it prints then is no output of its call."""
-    return _state.prompting is threading.current_thread()
 
 
 def skip_without_keyboard() -> None:

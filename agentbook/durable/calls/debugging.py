@@ -19,6 +19,13 @@ failure_listeners: list[Callable[[str, str, BaseException], None]] = []
 post_mortems: list[Callable[[str, str], bool]] = []
 """Each tells whether ``%debug`` would open a failed call, given its run and its name."""
 
+prompting_threads: set[threading.Thread] = set()
+
+
+def is_prompting() -> bool:
+    """Return whether this thread is at a debugger's prompt. What it prints then is no output of its call."""
+    return threading.current_thread() in prompting_threads
+
 
 class DebuggedTime:
     """Keeps the time at breakpoints from counting against timeouts. Thread-safe.

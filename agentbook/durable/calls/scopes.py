@@ -9,11 +9,11 @@ from __future__ import annotations
 import sys
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
-from agentbook.durable.journal.error_outcomes import unlink_context
-from agentbook.durable.journal.fenced_writer import Writer
-from agentbook.durable.journal.records import Replay
+if TYPE_CHECKING:
+    from agentbook.durable.journal.fenced_writer import Writer
+    from agentbook.durable.journal.records import Replay
 
 _stack: ContextVar[tuple[Scope, ...]] = ContextVar("scopes", default=())
 
@@ -80,6 +80,8 @@ class CallScope(Scope):
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self.leave()
         if error is not None and self._handled is not None:
+            from agentbook.durable.journal.error_outcomes import unlink_context  # `%load_ext` needs no records
+
             unlink_context(error, self._handled)
         self._handled = None  # a task that outlives the call keeps this scope alive
 

@@ -9,10 +9,13 @@ import sys
 import warnings
 from contextvars import Context, ContextVar
 from pathlib import Path, PureWindowsPath
+from typing import TYPE_CHECKING
 
 from agentbook.base.notices import AgentbookWarning
 from agentbook.base.optional_libraries import ipython_shell
-from agentbook.durable.journal.records import ErrorInfo
+
+if TYPE_CHECKING:
+    from agentbook.durable.journal.records import ErrorInfo
 
 _FRAME = re.compile(
     r'^  File "(?P<file>[^"\n]+)", line (?P<line>\d+), in (?P<name>\S+)(?:\n    (?P<code>\S.*))?$', re.M

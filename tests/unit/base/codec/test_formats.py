@@ -73,7 +73,7 @@ def test_step_argument_is_identified_by_its_contents_and_not_by_its_bytes():
 
 def test_no_library_is_imported_until_it_is_used():
     code = (
-        "import sys, agentbook.book, agentbook.views.chat.transcript\nfrom agentbook.base import codec\n"
+        "import sys, agentbook.book.book, agentbook.views.chat.transcript\nfrom agentbook.base import codec\n"
         "try: codec.encode(object())\nexcept Exception: pass\n"
         "print(*{'polars', 'pyarrow', 'PIL', 'matplotlib', 'pandas'} & set(sys.modules))"
     )
