@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 from agentbook.base.errors import ReplayMismatch
 from agentbook.base.ids import CELL_CODE, OTHER_RUN
 from agentbook.durable.journal import block_steps, replay_by_position
-from agentbook.durable.journal.fold import NamedStep, PastCall, fold
+from agentbook.durable.journal.fold import Fold, NamedStep, PastCall
 from agentbook.durable.journal.records import Commit, Record, Resolution, StepAttempt, StepValue, ToolIntent, ToolResult
 from agentbook.history.calls import Call, Event
 from agentbook.history.processes import is_of_earlier_try
@@ -60,12 +60,19 @@ def predict(
         history_of: returns the history of a sub-agent by its run id.
     """
     events = list(takewhile(lambda event: upto is None or event.seq <= upto, history.events))
-    if not events:
-        return {}
+    recovery = Recovery()
+    for event in events:
+        recovery.add(event.record)
+    return predict_calls(events, recovery, upto, history_of)
+
+
+def predict_calls(
+    events: Sequence[Event], recovery: Recovery, upto: int | None, history_of: Callable[[str], History | None]
+) -> dict[Call, Prediction]:
+    """Like `predict`, for the calls of a run's last `events`. `recovery` has read all records of that run."""
     latest = {event.call: event for event in events if event.call is not None and not event.hidden}
     # A tool call of a new attempt takes over the steps of the earlier call that had its key.
     newest_tools = {call.key: call for call in latest if call.kind == "tool"}
-    recovery = _Recovery(events)
     predictions: dict[Call, Prediction] = {}
     for call, event in latest.items():
         tool = call.within
@@ -87,23 +94,38 @@ def predict(
     return predictions
 
 
-class _Recovery:
+class Recovery:
     """The state from which the next claim would replay the newest turn."""
 
-    def __init__(self, events: Sequence[Event]) -> None:
-        self._iteration = max(event.record.iteration for event in events)
-        records = [event.record for event in events if event.record.iteration == self._iteration]
-        self._has_commit = any(isinstance(record, Commit) and record.advancing for record in records)
-        self._fold = fold(() if self._has_commit else records)
+    def __init__(self) -> None:
+        self._start_turn(0)
+
+    def _start_turn(self, iteration: int) -> None:
+        self._iteration = iteration
+        self._has_commit = False
+        self._fold = Fold()
+        self._tries = block_steps.Tries()
+        self._last_reply = 0
+
+    def add(self, record: Record) -> None:
+        """Read the run's next record."""
+        if record.iteration > self._iteration:
+            self._start_turn(record.iteration)
+        if isinstance(record, Commit) and record.advancing and record.iteration == self._iteration:
+            self._has_commit = True
+        if self._has_commit or record.iteration < self._iteration:
+            return
+        self._fold.add(record)
         self._facts = self._fold.facts
-        self._tries = block_steps.Tries(records)
-        self._newest_at = records[-1].at
-        self._last_reply = max((record.seq for record in records if _is_reply(record)), default=0)
+        self._tries.add(record)
+        self._newest_at = record.at
+        if _is_reply(record):
+            self._last_reply = record.seq
         ending = self._fold.closed_by
         holder = self._fold.holder
         has_failed = isinstance(ending, Commit)
         self._is_over = has_failed and ending.retriable is False
-        self._attempt = records[-1].attempt + int(has_failed)
+        self._attempt = record.attempt + int(has_failed)
         # Running a cell again is a retry, like a new attempt.
         is_retry = has_failed or (holder is not None and holder.code == CELL_CODE)
         self._tried = self._fold.upto if is_retry else 0

@@ -282,6 +282,10 @@ class History:
         self.tries.add(record)
         self._read_outcome(event)
 
+    def events_since(self, seq: int) -> list[Event]:
+        """Return a copy of the events from a sequence on. Another thread may be adding events."""
+        return self.events[self.number_of(seq - 1) :]
+
     def event_at(self, seq: int | None) -> Event | None:
         """Return the event of a record."""
         return self._by_seq.get(seq or 0)

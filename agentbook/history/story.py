@@ -48,14 +48,16 @@ class Moment(NamedTuple):
         return self.event.seq if self.refused_after is None else self.refused_after + 0.5
 
 
-def story_of(history: History, refusals: Sequence[Moment] = ()) -> list[Moment]:
+def story_of(history: History, refusals: Sequence[Moment] = (), since: int = 0) -> list[Moment]:
     """Return the events of a run and of the sub-agents that it has adopted, from top to bottom.
 
     Args:
         refusals: the refused writes to include, of which the journal has no record.
+        since: the sequence at which to start. No call that has started earlier may have a later record.
     """
-    outline = _Outline(history)
-    fencing = deque(sorted([*_handovers(history), *refusals], key=_PLACE))
+    outline = _Outline(history, since)
+    fences = [moment for moment in (*_handovers(history), *refusals) if moment.place >= since]
+    fencing = deque(sorted(fences, key=_PLACE))
     remarks = deque(outline.remarks)
     story: list[Moment] = []
     for moment in outline.flattened():
@@ -210,14 +212,15 @@ class _Outline:
         remarks: the root's records that concern the whole tree, such as a pause. They have no place yet.
     """
 
-    def __init__(self, root: History) -> None:
+    def __init__(self, root: History, since: int = 0) -> None:
         self.remarks: list[Moment] = []
         self._moments: dict[Call | None, list[Moment]] = defaultdict(list)
         self._listed: set[Call] = set()
         self._claims: list[int] = []
         self._pauses: list[int] = []
-        self._add_root(root)
-        self._add_sub_agents(root, None)
+        events = root.events_since(since)
+        self._add_root(root, events)
+        self._add_sub_agents(root, None, events)
         if root.sub_agents:
             for moments in self._moments.values():
                 moments.sort(key=_SEQ)
@@ -231,8 +234,8 @@ class _Outline:
                 flat += self.flattened(moment.call)
         return flat
 
-    def _add_root(self, history: History) -> None:
-        for event in history.events[:]:  # another thread may be adding events
+    def _add_root(self, history: History, events: list[Event]) -> None:
+        for event in events:
             record = event.record
             if event.hidden:
                 continue
@@ -245,17 +248,17 @@ class _Outline:
             elif record.kind == "pause":
                 self._pauses.append(record.seq)
 
-    def _add_sub_agents(self, above: History, parent: _SubAgent | None) -> None:
+    def _add_sub_agents(self, above: History, parent: _SubAgent | None, events: list[Event]) -> None:
         if not above.sub_agents:
             return
         callers: dict[str, list[Call]] = defaultdict(list)
-        for call in above.calls:
-            if call.child in above.sub_agents:
+        for call in dict.fromkeys(event.call for event in events if not event.hidden):
+            if call and call.child in above.sub_agents:
                 callers[call.child].append(call)
         for run, calls in callers.items():
             agent = _SubAgent(above.sub_agents[run], calls, parent, above)
             self._add_sub_agent(agent)
-            self._add_sub_agents(agent.history, agent)
+            self._add_sub_agents(agent.history, agent, agent.history.events[:])
 
     def _add_sub_agent(self, agent: _SubAgent) -> None:
         history = agent.history

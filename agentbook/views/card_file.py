@@ -10,6 +10,7 @@ import gzip
 import json
 import re
 from base64 import b64encode
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
 from html import escape
@@ -33,7 +34,8 @@ EXPORTED_PAGE = FileKind("an exported page", rb'(?s).*<meta name="generator" con
 _FEWEST_STOPS = 20
 _AROUND_TAKEOVER = 5  # records on each side
 # Where a reply's JSON is cut. This affects only the file's size.
-_CUT = re.compile(r'</tr>|<div class=\\"ab-message|<img |;base64,[\w+/=]+')
+_CUTS = ("</tr>", '<div class=\\"ab-message', "<img ")
+_PICTURE = re.compile(r";base64,[\w+/=]+")
 
 _PAGE = """<!doctype html>
 <html lang="en">
@@ -85,15 +87,20 @@ def render_static(title: str, html: str) -> bytes:
 
 def _packed(replies: Iterable[tuple[str, Message]]) -> str:
     """Store each reply as the differences between the indexes of its pieces, which compress better than the indexes."""
-    pieces: dict[str, int] = {}
+    pieces: dict[str, int] = defaultdict(lambda: len(pieces))
     steps: dict[str, list[int]] = {}
     for key, reply in replies:
-        text = json.dumps(reply)
-        cuts = [0, *(found.end() for found in _CUT.finditer(text)), len(text)]
-        indexes = [pieces.setdefault(text[start:end], len(pieces)) for start, end in pairwise(cuts)]
+        indexes = [pieces[piece] for piece in _pieces_of(json.dumps(reply))]
         steps[key] = [index - previous for previous, index in pairwise([0, *indexes])]
     stored = json.dumps({"pieces": list(pieces), "replies": steps}, separators=(",", ":"))
     return b64encode(gzip.compress(stored.encode(), mtime=0)).decode()
+
+
+def _pieces_of(text: str) -> list[str]:
+    """Cut JSON, which never has a null character. One pattern for all cuts would be several times slower."""
+    for cut in _CUTS:
+        text = text.replace(cut, f"{cut}\0")
+    return _PICTURE.sub("\\g<0>\0", text).split("\0")
 
 
 def _replies(card: ReadOnlyCard) -> Iterator[tuple[str, Message]]:

@@ -41,21 +41,28 @@ def _section(section: Section, width: int, live: bool) -> Iterator[str]:
     if is_timed:
         yield '<th scope="col" colspan="2">time</th>'
     yield "</tr>"
+    layout = repr((section.columns, width, is_timed, live))
     turn = section.rows[0].turn
     for row in section.rows:
+        if layout not in row.rendered:
+            row.rendered[layout] = _cells(row, section.columns, live) + padding + (_time(row) if is_timed else "")
         attributes = ""
         if row.turn != turn:
             attributes += ' class="ab-new-turn"'
         if row.is_current:
             attributes += ' aria-current="step"'
         turn = row.turn
-        columns = _columns_from_first_mark(row, section.columns)
-        yield f"<tr{attributes}>{_position(row, live)}{_call(row, len(section.columns) - len(columns))}"
-        yield from (_cell(row, column) for column in columns)
-        yield padding
-        if is_timed:
-            yield f'<td class="ab-bars">{_bars(row.bars)}</td><td class="ab-duration">{row.took}</td>'
-        yield "</tr>"
+        yield f"<tr{attributes}>{row.rendered[layout]}</tr>"
+
+
+def _cells(row: Row, columns: Sequence[Column], live: bool) -> str:
+    marked = _columns_from_first_mark(row, columns)
+    origins = "".join(_cell(row, column) for column in marked)
+    return _position(row, live) + _call(row, len(columns) - len(marked)) + origins
+
+
+def _time(row: Row) -> str:
+    return f'<td class="ab-bars">{_bars(row.bars)}</td><td class="ab-duration">{row.took}</td>'
 
 
 def _columns_from_first_mark(row: Row, columns: Sequence[Column]) -> Sequence[Column]:

@@ -20,6 +20,8 @@ from agentbook.views.run_head import Head
 
 LineKind = Literal["call", "record", "fence", "refused", "attempt", "saga", "parallel"]
 
+REMARKS = ("record", "fence", "refused")
+
 _NOTABLE_KINDS = ("stopped", "saga.failed", "saga.compensated", "step.ruling", "key.revoked", "replaced", "timer.fired")
 
 
@@ -65,6 +67,7 @@ class Line:
         turn: the turn of the root run.
         group: what the lines below a heading have in common. For a saga, that is its name.
         handover: what a fence stands for.
+        is_top: whether it is below no other line, and does not continue a group of concurrent calls.
     """
 
     kind: LineKind
@@ -76,6 +79,7 @@ class Line:
     turn: int = 1
     group: object = None
     handover: Handover | None = None
+    is_top: bool = False
 
     @property
     def call(self) -> Call | None:
@@ -89,10 +93,18 @@ class Line:
         return self.call.status != "completed"
 
 
-def outline(timeline: RunTree) -> list[Line]:
-    """Return the lines of a run and of its sub-agents, from top to bottom."""
-    lines = list(_flattened(_Tree(timeline).lines, 0))
-    turn = 1
+def outline(timeline: RunTree, since: int = 0, turn: int = 1) -> list[Line]:
+    """Return the lines of a run and of its sub-agents, from top to bottom.
+
+    Args:
+        since: as for `story_of`.
+        turn: that of the line before `since`.
+    """
+    lines: list[Line] = []
+    for top in _Tree(timeline, since).lines:
+        first, *rest = _flattened([top], 0)
+        first.is_top = True
+        lines += [first, *rest]
     for line in lines:
         if line.timeline is timeline:
             own_turn = line.call.turn if line.call else line.event.record.iteration + 1
@@ -115,7 +127,7 @@ def _flattened(lines: list[Line], depth: int) -> Iterator[Line]:
 class _Tree:
     """Nests the lines of a story. A heading covers only consecutive lines, so it never changes their order."""
 
-    def __init__(self, timeline: RunTree) -> None:
+    def __init__(self, timeline: RunTree, since: int) -> None:
         self.lines: list[Line] = []
         self._root = timeline
         self._parts = {part.history: part for part in timeline.tree()}
@@ -123,11 +135,11 @@ class _Tree:
         self._last_siblings: dict[Call | None, list[Line]] = {}
         self._previous: dict[Event, Event | None] = {}
         self._retried: set[tuple[History, int]] = set()
-        for history in self._parts:
-            self._previous |= _previous_events(history)
+        story = story_of(timeline.history, list(_refusals(timeline)), since)
+        for history in {moment.history for moment in story}:
+            self._previous |= _previous_events(history.events_since(since))
             claims = history.claims.by_id.values()
             self._retried.update((history, claim.iteration) for claim in claims if claim.attempt > 1)
-        story = story_of(timeline.history, list(_refusals(timeline)))
         self._early_fences = set(_early_fences(story))
         for moment in story:
             if moment.history in self._parts:
@@ -175,7 +187,7 @@ class _Tree:
     def _group(self, kind: LineKind, group: object, moment: Moment, siblings: list[Line]) -> list[Line]:
         """Continue the last heading if only remarks have followed it, or else open a new one."""
         end = len(siblings)
-        while end and siblings[end - 1].kind in ("record", "fence", "refused"):
+        while end and siblings[end - 1].kind in REMARKS:
             end -= 1
         if end and (siblings[end - 1].kind, siblings[end - 1].group) == (kind, group):
             siblings[end - 1].below += siblings[end:]
@@ -206,13 +218,13 @@ def _refusals(timeline: RunTree) -> Iterator[Moment]:
                 yield Moment(part.history, event, None, refused_after=after)
 
 
-def _previous_events(history: History) -> dict[Event, Event | None]:
+def _previous_events(events: list[Event]) -> dict[Event, Event | None]:
     """Return `Line.previous` for the first event of each call."""
     previous: dict[Event, Event | None] = {}
     before_fan_out: dict[object, Event | None] = {}
     newest_of_task: dict[tuple[int, ...], Event] = {}
     newest = None
-    for event in history.events:
+    for event in events:
         if event.hidden:
             continue
         branch = event.call.branch if event.call else ()

@@ -60,6 +60,7 @@ class Row:
         notes: errors, decisions and other details, which appear below the row.
         command: the shell command that answers an open question.
         is_current: whether the slider is at one of this row's records.
+        rendered: the row's HTML in each layout so far, because the slider shows one row in many tables.
     """
 
     label: str
@@ -76,6 +77,7 @@ class Row:
     turn: int = 1
     is_input: bool = False
     is_current: bool = False
+    rendered: dict[str, str] = field(default_factory=dict[str, str], compare=False, repr=False)
 
 
 def row_of(line: Line) -> Row:

@@ -16,7 +16,7 @@ from pydantic import BaseModel
 
 from agentbook.durable.journal.state_fold import NO_STATE
 from agentbook.history.calls import Call, Event
-from agentbook.history.crash_prediction import Prediction, predict
+from agentbook.history.crash_prediction import Prediction, Recovery, predict_calls
 from agentbook.history.run_history import History
 from agentbook.views import state, words
 from agentbook.views.messages import Message
@@ -24,6 +24,7 @@ from agentbook.views.timeline import html as timeline_html
 from agentbook.views.timeline.outline import Line, outline
 from agentbook.views.timeline.rows import Mark, Row, row_of
 from agentbook.views.timeline.run_timeline import Timeline, TimelineBuilder
+from agentbook.views.timeline.settled import SettledRows
 from agentbook.views.timeline.table import CRASH, Column, Section, rows_of, sections
 from agentbook.views.untrusted_text import visible
 
@@ -75,8 +76,14 @@ class Past:
         self._facts = {run: part.facts for run, part in parts.items()}
         self._records = {run: list(part.history.records.values()) for run, part in parts.items()}
         self._with_state = {run for run, part in parts.items() if part.history.state is not NO_STATE}
-        self._builders: dict[str, TimelineBuilder] = {}
-        self._seq = 0
+        self._rewind()
+
+    def _rewind(self) -> None:
+        self._number = 0
+        self._builders = {run: TimelineBuilder(History()) for run in self._records}
+        self._parts: dict[str, Timeline] = {}
+        self._recovery = Recovery()
+        self._settled = SettledRows()
 
     @cached_property
     def stops(self) -> list[tuple[int, str]]:
@@ -91,16 +98,12 @@ class Past:
         """Yield the page that `at` returns, and then the other pages of that table."""
         stops = self.stops
         if not stops:
-            yield present(self._until(self._run, 0))
+            yield present(self._advance(0, 0))
             return
         number = min(max(number, 1), len(stops))
         seq, writer = stops[number - 1]
-        if seq < self._seq:
-            self._builders.clear()
-        self._seq = seq
-        parts = {run: self._until(run, seq) for run in self._records}
-        timeline = parts[self._run].adopt(parts.get)
-        histories = {run: part.history for run, part in parts.items()}
+        timeline = self._advance(number, seq)
+        histories = {run: builder.history for run, builder in self._builders.items()}
         current = histories[writer].events[-1]
         whose = "record" if writer == self._run else "sub-agent's record"
         counted = f"{whose} {len(histories[writer].records):,} of {len(self._records[writer]):,}"
@@ -112,12 +115,21 @@ class Past:
             "position": _newest_position(histories[writer].events),
             **self._variables(histories, writer),
         }
-        predictions = predict(timeline.history, None, histories.get)
-        lines, folded = _fold_committed_turns(timeline, predictions)
-        newest = next((index for index, line in enumerate(lines) if _shows(line, current)), len(lines))
+        settled = self._settled
+        predictions = predict_calls(timeline.history.events_since(settled.until), self._recovery, None, histories.get)
+        turn = settled.lines[-1].turn if settled.lines else 1
+        new_lines, folded = _fold_committed_turns(outline(timeline, settled.until, turn), timeline, predictions)
+        lines = settled.lines + new_lines
+        kept = len(settled.rows)
+        newest = next((index for index, line in enumerate(new_lines, kept) if _shows(line, current)), len(lines))
+        new_rows: dict[Line, Row] = {}
         for shown, paging in _pages(lines, first, newest):
-            found = _predicted(timeline, predictions, current, lines[shown], folded, is_last=shown.stop == len(lines))
+            unsettled = lines[max(shown.start, kept) : shown.stop]
+            new_rows |= {line: _predicted(line, folded.get(line), predictions, current) for line in unsettled}
+            rows = settled.rows[shown] + [new_rows[line] for line in unsettled]
+            found = _sections(rows, timeline, is_last=shown.stop == len(lines))
             yield {**table, **paging, "html": timeline_html.render(found, live=True)}
+        settled.extend(new_lines, [new_rows[line] for line in new_lines], predictions)
 
     def _variables(self, histories: Mapping[str, History], writer: str) -> Message:
         """Return the state of the run that has written the record. A sub-agent without one shows the root's."""
@@ -127,17 +139,27 @@ class Past:
         owner = "" if run == self._run else f"sub-agent {visible(self._facts[run].agent or '')}"
         return {"variables": state.at_slider(histories[run], is_present=False, is_marked=run == writer, owner=owner)}
 
-    def _until(self, run: str, seq: int) -> Timeline:
-        refused = tuple(write for write in self._facts[run].refused if write.after is not None and write.after < seq)
-        facts = replace(self._facts[run], status=None, no_holder=False, silent=False, refused=refused)
-        if run not in self._builders:
-            self._builders[run] = TimelineBuilder(History())
-        builder = self._builders[run]
-        for record in self._records[run][len(builder.history.records) :]:
-            if record.seq > seq:
-                break
-            builder.history.add(record)
-        return builder.build(facts)
+    def _advance(self, number: int, seq: int) -> Timeline:
+        """Read the records up to the slider's record `number`, whose sequence is `seq`, and return the timeline."""
+        if number < self._number:
+            self._rewind()
+        added: list[tuple[str, Event]] = []
+        for _, run in self.stops[self._number : number]:
+            history = self._builders[run].history
+            added.append((run, history.add(self._records[run][len(history.records)])))
+            self._parts.pop(run, None)
+        self._number = number
+        for run, facts in self._facts.items():
+            if run not in self._parts or facts.refused:
+                refused = tuple(write for write in facts.refused if write.after is not None and write.after < seq)
+                then = replace(facts, status=None, no_holder=False, silent=False, refused=refused)
+                self._parts[run] = self._builders[run].build(then)
+        timeline = self._parts[self._run].adopt(self._parts.get)
+        for run, event in added:
+            self._settled.add(event, self._builders[run].history, is_root=run == self._run)
+            if run == self._run:
+                self._recovery.add(event.record)
+        return timeline
 
 
 def _newest_position(events: Sequence[Event]) -> str | None:
@@ -146,12 +168,12 @@ def _newest_position(events: Sequence[Event]) -> str | None:
 
 
 def _fold_committed_turns(
-    timeline: Timeline, predictions: Mapping[Call, Prediction]
+    outlined: list[Line], timeline: Timeline, predictions: Mapping[Call, Prediction]
 ) -> tuple[list[Line], dict[Line, list[Call]]]:
     """Return the outline with one line for each committed turn, and the calls that each such line stands for."""
     lines: list[Line] = []
     folded: dict[Line, list[Call]] = {}
-    for _, grouped in groupby(outline(timeline), key=lambda line: line.turn):
+    for _, grouped in groupby(outlined, key=lambda line: line.turn):
         turn = list(grouped)
         calls = [line.call for line in turn if line.call and line.call in predictions]
         is_committed = calls and all(predictions[call].fate == _COMMITTED for call in calls)
@@ -162,35 +184,27 @@ def _fold_committed_turns(
     return lines, folded
 
 
-def _predicted(
-    timeline: Timeline,
-    predictions: Mapping[Call, Prediction],
-    current: Event,
-    lines: Sequence[Line],
-    folded: Mapping[Line, list[Call]],
-    *,
-    is_last: bool,
-) -> list[Section]:
-    rows = [_folded(line, folded[line]) if line in folded else row_of(line) for line in lines]
-    unrecorded = Row("an unrecorded model request or safe step")
-    if rows:
-        unrecorded.turn = rows[-1].turn
-    may_be_calling = is_last and any(process.ended is None for process in timeline.history.processes)
-    all_rows = [*rows, unrecorded] if may_be_calling else rows
-    found = sections(all_rows, timeline)
-    unrecorded.cells[CRASH] = Mark("runs, even if it was in flight")
-    for line, row in zip(lines, rows, strict=True):
-        row.took = ""
-        row.is_current = _shows(line, current)
-        call = folded[line][0] if line in folded else line.call
-        if call and call in predictions:
-            fate, reason = predictions[call]
-            word = words.FATES[fate]
-            text = f"{word.sign} {fate}"
-            if reason and line not in folded:
-                text += f": {reason}"
-            row.cells[CRASH] = Mark(text, word.tone)
-    return [Section([*section.columns, _CRASH_COLUMN], section.rows) for section in found]
+def _predicted(line: Line, folded: list[Call] | None, predictions: Mapping[Call, Prediction], current: Event) -> Row:
+    row = _folded(line, folded) if folded else row_of(line)
+    row.took = ""
+    row.is_current = _shows(line, current)
+    call = folded[0] if folded else line.call
+    if call and call in predictions:
+        fate, reason = predictions[call]
+        word = words.FATES[fate]
+        text = f"{word.sign} {fate}"
+        if reason and not folded:
+            text += f": {reason}"
+        row.cells[CRASH] = Mark(text, word.tone)
+    return row
+
+
+def _sections(rows: list[Row], timeline: Timeline, *, is_last: bool) -> list[Section]:
+    if is_last and any(process.ended is None for process in timeline.history.processes):
+        cells = {CRASH: Mark("runs, even if it was in flight")}
+        turn = rows[-1].turn if rows else 1
+        rows = [*rows, Row("an unrecorded model request or safe step", cells=cells, turn=turn)]
+    return [Section([*section.columns, _CRASH_COLUMN], section.rows) for section in sections(rows, timeline)]
 
 
 def _shows(line: Line, event: Event) -> bool:

@@ -115,7 +115,7 @@ def _with_gaps(rows: Sequence[Row], indexes: Sequence[int]) -> list[Row]:
 
 def _processes(rows: Sequence[Row]) -> list[int]:
     numbers = set(chain.from_iterable(row.cells for row in rows))
-    return sorted(numbers)
+    return sorted(numbers - {CRASH})
 
 
 def _columns(numbers: Sequence[int], timeline: RunTree | None) -> list[Column]:
