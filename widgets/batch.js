@@ -11,7 +11,7 @@ class BatchCard {
   /** @type {Partial<ab.Batch>} */
   shown = {};
 
-  /** @param {ab.Model<ab.Batch | ab.Failure>} model @param {HTMLElement} el */
+  /** @param {ab.Model<ab.Batch | ab.Exporting | ab.Failure>} model @param {HTMLElement} el */
   constructor(model, el) {
     this.channel = new Channel(model, (message) => this.receive(message));
     this.head = make("div", { class: "ab-batch-head" }, "Loading the batch…");
@@ -31,9 +31,9 @@ class BatchCard {
     tabs.select("table");
     const top = make("div", { class: "ab-top" }, this.head, this.tries, tabs.root);
     this.root = make("div", { class: "agentbook-run ab-batch", role: "group" });
-    const footer = new Footer(model, (message, done) => this.channel.send(message, (reply) => done(reply.message, reply)));
-    footer.root.hidden = footer.button.hidden;
-    this.root.append(top, this.progress, this.tablePane, this.graphPane, footer.root);
+    this.footer = new Footer(model, (message, done) => this.channel.send(message, (reply) => done(reply.message, reply)));
+    this.footer.root.hidden = this.footer.button.hidden;
+    this.root.append(top, this.progress, this.tablePane, this.graphPane, this.footer.root);
     el.append(this.root);
 
     keptFor(model).forEach((message) => this.receive(message));
@@ -49,10 +49,11 @@ class BatchCard {
     return button;
   }
 
-  /** @param {ab.Batch | ab.Failure} message */
+  /** @param {ab.Batch | ab.Exporting | ab.Failure} message */
   receive(message) {
     if (message.type === "error") this.summary.textContent = `✕ ${message.message}`;
     if (message.type === "snapshot") this.show(message);
+    if (message.type === "exporting") this.footer.showProgress(message.text);
   }
 
   /** @param {ab.Batch} card */

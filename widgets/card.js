@@ -263,6 +263,7 @@ export class Card {
     else if (message.type === "queue") this.queue.show(message.queue);
     else if (message.type === "box") this.showBox(message.box);
     else if (message.type === "frame") this.showFrame(message.frame);
+    else if (message.type === "exporting") this.footer.showProgress(message.text);
   }
 
   /** @param {ab.Box} box */

@@ -35,6 +35,12 @@ export class Footer {
     if (isOpen) this.menu.scrollIntoView?.({ block: "nearest" });
   }
 
+  // Every view of the card gets the progress, but only one has asked for the file.
+  /** @param {string} text */
+  showProgress(text) {
+    if (this.export.ariaDisabled === "true") this.notice.textContent = `⋯ ${text}`;
+  }
+
   download() {
     if (this.export.ariaDisabled === "true") return;
     this.export.ariaDisabled = "true"; // `disabled` would take the keyboard's focus away

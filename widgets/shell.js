@@ -52,7 +52,7 @@ export function keepPart(model, part, missed = []) {
   const key = `${model.get("key")} ${part}`;
   const messages = [];
   const hear = (message) => {
-    if (message.id !== undefined || message.part !== part || message.type === "alive") return;
+    if (message.id !== undefined || message.part !== part || ["alive", "exporting"].includes(message.type)) return;
     if (message.type === "snapshot") messages.length = 0;
     messages.push(message);
     if (messages.length > KEPT) forget();

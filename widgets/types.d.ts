@@ -90,6 +90,7 @@ declare namespace ab {
   type Request = Message & { [argument: string]: unknown };
   type Typed<Type extends string, Fields = {}> = Message & { type: Type } & Fields;
   type Failure = Typed<"error", { message: string }>;
+  type Exporting = Typed<"exporting", { text: string }>;
 
   /** The fields of all replies. Each reply has those that its request asks for. */
   interface Reply extends Message {
@@ -238,6 +239,7 @@ declare namespace ab {
     | Typed<"queue", { queue: InputStatus[] }>
     | Typed<"box", { box: Box }>
     | Typed<"frame", { frame: Frame }>
+    | Exporting
     | Typed<"head" | "alive">;
   type CardReply = Typed<"done", Reply> | Typed<"panel", Reply> | Typed<"earlier", Reply>;
   type CardMessage = CardSnapshot | CardUpdate | Failure | Typed<"heard"> | CardReply;

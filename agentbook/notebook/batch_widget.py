@@ -20,6 +20,7 @@ from agentbook.book.batches.page import render_page
 from agentbook.book.batches.rows import read_earlier_try
 from agentbook.book.run import timelines_of
 from agentbook.notebook.widgets import RunTableWidget
+from agentbook.views import words
 from agentbook.views.graph.run_graph import of_batch
 
 _FIRST_ROWS = 10
@@ -110,7 +111,8 @@ class BatchWidget(RunTableWidget):
         shown = self._shown
         if not shown.tally.is_over:
             raise UsageError("The batch is still running. Export it when it has ended.")
-        return render_page(self._book, shown.rows, is_evaluation=shown.is_evaluation).decode()
+        report = self._export_progress(words.progress)
+        return render_page(self._book, shown.rows, report, is_evaluation=shown.is_evaluation).decode()
 
     def _draw(self) -> dict[str, object]:
         shown = self._shown

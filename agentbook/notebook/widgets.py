@@ -48,6 +48,7 @@ from agentbook.book.live.presenters import (
 )
 from agentbook.book.live.rights import OF_VISITOR, check_visitor
 from agentbook.book.reading.export import LoadedRun
+from agentbook.book.reading.progress import Describe, throttled
 from agentbook.book.runtime.definitions import variables_named
 from agentbook.book.runtime.loop_thread import process_kind
 from agentbook.book.runtime.marimo_cells import CellThread, append_output, in_marimo_page
@@ -59,6 +60,7 @@ from agentbook.book.waiting.prompts import CardPlace
 from agentbook.durable.calls.rereads import Checked
 from agentbook.durable.journal.records import timestamp
 from agentbook.durable.runs import storage
+from agentbook.durable.runs.run_index import Report
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.notebook.cell_endings import protect_cell_endings
 from agentbook.notebook.executed_cells import cell_listeners
@@ -374,6 +376,14 @@ class LiveWidget(anywidget.AnyWidget):
         """Handle a front-end message on the service loop."""
         await self._presenter.answer(message)
 
+    def _export_progress(self, describe: Describe) -> Report:
+        """Return the function with which another thread shows its progress in the footer."""
+
+        def draw(text: str, *_: int) -> None:
+            self._service.loop.call_soon_threadsafe(self.send, {"type": "exporting", "text": text})
+
+        return throttled(draw, describe)
+
     def _failed(self, message: dict[str, object], done) -> None:
         if done.cancelled():
             return
@@ -598,7 +608,8 @@ class CardWidget(LiveWidget):
             comparison = await compare_with_other(run, self._frame(), self._card.message)
             reply["comparison"] = comparison._repr_html_()
         elif kind == "export":
-            page = await asyncio.to_thread(lambda: card_file.render(run._read_only_card()))
+            report = self._export_progress(words.percentage)
+            page = await asyncio.to_thread(lambda: card_file.render(run._read_only_card(), report))
             reply |= {"name": f"{first_try(run.id)}.html", "text": page.decode()}
         elif kind in ("edit", "fork"):
             reply = await edit_or_fork(run, message)

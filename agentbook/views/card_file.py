@@ -18,6 +18,7 @@ from itertools import pairwise
 from typing import cast
 
 from agentbook.base.file_writing import FileKind
+from agentbook.durable.runs.run_index import Report, no_report
 from agentbook.views import words
 from agentbook.views.html import stylesheet
 from agentbook.views.messages import Message
@@ -27,7 +28,7 @@ from agentbook.views.timeline.slider import Past, present_pages
 from agentbook.views.widget_sources import module
 
 EVERY_RECORD = 750
-"""Up to this many records, the slider stops at each. A stop takes time in proportion to the run's length."""
+"""Up to this many records, the slider stops at each. The file lists all rows of a stop's table, on all its pages."""
 
 EXPORTED_PAGE = FileKind("an exported page", rb'(?s).*<meta name="generator" content="agentbook">', is_private=True)
 
@@ -36,6 +37,9 @@ _AROUND_TAKEOVER = 5  # records on each side
 # Where a reply's JSON is cut. This affects only the file's size.
 _CUTS = ("</tr>", '<div class=\\"ab-message', "<img ")
 _PICTURE = re.compile(r";base64,[\w+/=]+")
+
+_Reply = tuple[list[str], Message]
+"""A reply, with the keys that `replyKey` in `card_file.js` gives its requests."""
 
 _PAGE = """<!doctype html>
 <html lang="en">
@@ -65,7 +69,7 @@ _POLICY = (
 )
 
 
-def render(card: ReadOnlyCard) -> bytes:
+def render(card: ReadOnlyCard, report: Report = no_report) -> bytes:
     """Return the content of the file."""
     script = module("card_file.js")
     digest = b64encode(sha256(script.encode()).digest()).decode()
@@ -73,7 +77,7 @@ def render(card: ReadOnlyCard) -> bytes:
         policy=_POLICY.format(f"sha256-{digest}"),
         title=escape(words.joined(card.chat.frame.title, card.chat.frame.agent)),
         style=stylesheet(*VIEW_SHEETS) + "".join(map(module, [*WIDGET_SHEETS, "card_file.css"])),
-        body=_CARD.format(replies=_packed(_replies(card)), script=script),
+        body=_CARD.format(replies=_packed(_replies(card, report)), script=script),
     )
     return page.encode()
 
@@ -85,13 +89,14 @@ def render_static(title: str, html: str) -> bytes:
     return page.encode()
 
 
-def _packed(replies: Iterable[tuple[str, Message]]) -> str:
+def _packed(replies: Iterable[_Reply]) -> str:
     """Store each reply as the differences between the indexes of its pieces, which compress better than the indexes."""
     pieces: dict[str, int] = defaultdict(lambda: len(pieces))
     steps: dict[str, list[int]] = {}
-    for key, reply in replies:
+    for keys, reply in replies:
         indexes = [pieces[piece] for piece in _pieces_of(json.dumps(reply))]
-        steps[key] = [index - previous for previous, index in pairwise([0, *indexes])]
+        differences = [index - previous for previous, index in pairwise([0, *indexes])]
+        steps |= dict.fromkeys(keys, differences)
     stored = json.dumps({"pieces": list(pieces), "replies": steps}, separators=(",", ":"))
     return b64encode(gzip.compress(stored.encode(), mtime=0)).decode()
 
@@ -103,36 +108,35 @@ def _pieces_of(text: str) -> list[str]:
     return _PICTURE.sub("\\g<0>\0", text).split("\0")
 
 
-def _replies(card: ReadOnlyCard) -> Iterator[tuple[str, Message]]:
-    """Yield each reply with the key that `replyKey` in `card_file.js` gives its request."""
+def _replies(card: ReadOnlyCard, report: Report) -> Iterator[_Reply]:
+    timeline = card.timeline
+    past = Past(timeline)
+    stops = _stops(timeline, [seq for seq, _ in past.stops])
+    total = len(card.panels) + len(stops)
     page = card.answer({"type": "snapshot"})
-    yield "chat", page
+    yield ["chat"], page
     while page["hidden"]:
         oldest = card.chat.layout[cast("int", page["hidden"])].entry.id
         page = card.answer({"type": "earlier", "before": oldest})
-        yield f"earlier {oldest}", page
-    for position in card.panels:
-        yield f"panel {position}", card.answer({"type": "panel", "position": position})
-    yield "graph", card.answer({"part": "graph"})
-    yield from _tables(card.timeline)
-
-
-def _tables(timeline: Timeline) -> Iterator[tuple[str, Message]]:
-    past = Past(timeline)
-    stops = _stops(timeline, [seq for seq, _ in past.stops])
+        yield [f"earlier {oldest}"], page
+    for done, position in enumerate(card.panels):
+        report("Exporting", done, total)
+        yield [f"panel {position}"], card.answer({"type": "panel", "position": position})
+    yield ["graph"], card.answer({"part": "graph"})
     slider: Message = {"records": len(stops)}
     if len(stops) < len(past.stops):
         slider["caption"] = words.joined(timeline.totals, f"this file's slider stops at {len(stops):,} of them")
     yield from _keyed("now", present_pages(timeline), slider)
     for stop, number in enumerate(stops, 1):
+        report("Exporting", len(card.panels) + stop, total)
         yield from _keyed(str(stop), past.pages_at(number), {"record": stop, "records": len(stops)})
 
 
-def _keyed(stop: str, pages: Iterable[Message], slider: Message) -> Iterator[tuple[str, Message]]:
-    tables = [table | slider for table in pages]
-    yield f"table {stop} default", tables[0]
-    for table in tables:
-        yield f"table {stop} {table['page']}", table
+def _keyed(stop: str, pages: Iterable[Message], slider: Message) -> Iterator[_Reply]:
+    default = [f"table {stop} default"]
+    for table in pages:
+        yield [*default, f"table {stop} {table['page']}"], table | slider
+        default = []
 
 
 def _stops(timeline: Timeline, seqs: list[int]) -> list[int]:

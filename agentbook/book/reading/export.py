@@ -172,12 +172,16 @@ class Readable(LiveDisplay, ABC):
         return views.transcript.build(*self._to_show(), inputs, asks, self._timeline_to_show)
 
     def _read_only_card(self) -> ReadOnlyCard:
+        return self._card_of(*self._beside(), *self._to_show())
+
+    def _card_of(
+        self, inputs: Sequence[InputStatus], asks: Sequence[Ask], records: list[Record], facts: RunFacts
+    ) -> ReadOnlyCard:
         def timeline_of(run: str) -> Timeline | None:
             child = self._child(run)
             return child and child._exported_timeline()
 
-        inputs, asks = self._beside()
-        timeline = self._exported_timeline().adopt(timeline_of)
+        timeline = views.run_timeline.build(records, facts.exported()).adopt(timeline_of)
         return views.read_only_card.ReadOnlyCard(timeline, inputs, asks)
 
     def _exported_timeline(self) -> Timeline:

@@ -1,4 +1,4 @@
-"""Shows how many runs a long read has finished, in a notebook or on a terminal. The bar disappears at the end."""
+"""Shows how far a long read or an export is, in a notebook or on a terminal. The bar disappears at the end."""
 
 from __future__ import annotations
 
@@ -7,21 +7,26 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import cache
 from typing import Any, TypeVar
 
 from agentbook.base.optional_libraries import ipython_display
 from agentbook.book.runtime.loop_thread import LoopThread, process_kind
-from agentbook.durable.runs.run_index import Report
+from agentbook.durable.runs.run_index import Report, no_report
 from agentbook.views import words
 
 T = TypeVar("T")
 
 REFRESH_SECONDS = 0.5
-"""A read that is quicker than this shows nothing."""
+"""The time between two updates. A read that takes less than twice as long shows nothing."""
+
+Describe = Callable[[str, int, int], str]
+Draw = Callable[[str, int, int], object]
+"""Shows a text, with the amount of work that is done and its total."""
 
 
 @contextmanager
-def reading_progress(*, is_wanted: bool = True) -> Generator[Report]:
+def reading_progress(*, is_wanted: bool = True, describe: Describe = words.progress) -> Generator[Report]:
     """Yield the function that reports progress. It is cheap enough to call for every run."""
     is_kernel = process_kind() == "kernel"
     is_terminal = sys.stderr is not None and sys.stderr.isatty()  # pyright: ignore[reportUnnecessaryComparison] - None under pythonw
@@ -29,20 +34,22 @@ def reading_progress(*, is_wanted: bool = True) -> Generator[Report]:
     is_foreground = threading.current_thread() is threading.main_thread()
     is_shown = is_wanted and is_foreground and (is_kernel or is_terminal)
     bar = _notebook_bar if is_kernel else _terminal_bar
-    draw: Report | None = None
-    due = time.monotonic() + REFRESH_SECONDS
+    with ExitStack() as displays:
+        opened = cache(lambda: displays.enter_context(bar()))
+        yield throttled(lambda *progress: opened()(*progress), describe) if is_shown else no_report
+
+
+def throttled(draw: Draw, describe: Describe) -> Report:
+    """Return a function that draws the progress only once the work has taken a second, and then twice a second."""
+    due = time.monotonic() + 2 * REFRESH_SECONDS
 
     def report(activity: str, done: int, total: int) -> None:
-        nonlocal draw, due
-        if not is_shown or time.monotonic() < due:
-            return
-        if draw is None:
-            draw = displays.enter_context(bar())
-        draw(activity, done, total)
-        due = time.monotonic() + REFRESH_SECONDS
+        nonlocal due
+        if time.monotonic() >= due:
+            draw(describe(activity, done, total), done, total)
+            due = time.monotonic() + REFRESH_SECONDS
 
-    with ExitStack() as displays:
-        yield report
+    return report
 
 
 def reporting(report: Report, activity: str, runs: Sequence[T]) -> Iterator[T]:
@@ -68,12 +75,11 @@ def call_reporting(service: LoopThread, read: Callable[[Report], Coroutine[Any, 
 
 
 @contextmanager
-def _notebook_bar() -> Generator[Report]:
+def _notebook_bar() -> Generator[Draw]:
     empty = {"text/plain": "", "text/html": ""}
     handle = ipython_display(empty, raw=True, display_id=True)
 
-    def draw(activity: str, done: int, total: int) -> None:
-        text = words.progress(activity, done, total)
+    def draw(text: str, done: int, total: int) -> None:
         html = f'<label><progress value="{done}" max="{total}"></progress> {text}</label>'
         handle.update({"text/plain": text, "text/html": html}, raw=True)
 
@@ -84,14 +90,14 @@ def _notebook_bar() -> Generator[Report]:
 
 
 @contextmanager
-def _terminal_bar() -> Generator[Report]:
+def _terminal_bar() -> Generator[Draw]:
     from rich.console import Console
     from rich.progress import Progress
 
     with Progress(console=Console(stderr=True), transient=True, redirect_stdout=False) as bar:
         task = bar.add_task("")
 
-        def draw(activity: str, done: int, total: int) -> None:
-            bar.update(task, description=words.progress(activity, done, total), completed=done, total=total)
+        def draw(text: str, done: int, total: int) -> None:
+            bar.update(task, description=text, completed=done, total=total)
 
         yield draw

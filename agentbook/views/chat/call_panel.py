@@ -47,14 +47,14 @@ class MessageCache:
 
     def __init__(self) -> None:
         # Each entry keeps its message alive, so that no other object gets its id.
-        self._rendered: dict[tuple[int, DisplayLimits], tuple[Message, str]] = {}
+        self._rendered: dict[tuple[int, str, DisplayLimits], tuple[Message, str]] = {}
 
-    def render(self, message: Message, limits: DisplayLimits) -> str:
+    def render(self, message: Message, suffix: str, limits: DisplayLimits) -> str:
         if len(self._rendered) > 5 * _MESSAGES:
             self._rendered.clear()
-        key = id(message), limits
+        key = id(message), suffix, limits
         if key not in self._rendered:
-            self._rendered[key] = message, _content(message, limits)
+            self._rendered[key] = message, _row(message.role + suffix, _content(message, limits))
         return self._rendered[key][1]
 
 
@@ -266,7 +266,7 @@ def _messages(messages: Sequence[Message], suffix: str, limits: DisplayLimits, c
     rows: list[str] = []
     room = _CHARACTERS
     for message in islice(reversed(messages), _MESSAGES):
-        row = _row(message.role + suffix, cache.render(message, limits))
+        row = cache.render(message, suffix, limits)
         room -= len(row)
         if room < 0:
             break

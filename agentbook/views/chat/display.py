@@ -26,6 +26,7 @@ Every view also receives an initial snapshot without an id, and idempotent updat
 - ``head``, ``frame``, ``queue``, ``asks`` and ``box`` replace that part of the chat.
 - ``{type: "draft", draft, at}`` replaces a draft's HTML from the UTF-16 offset `at` onwards.
 - ``{type: "drafts", ids}`` lists the drafts that remain.
+- ``{type: "exporting", text}`` is the progress of a slow ``export``.
 - ``{type: "alive"}`` is a heartbeat, sent every few seconds while the run is running.
 
 Messages to and from the other tabs have ``part: "timeline"`` or ``part: "graph"``.

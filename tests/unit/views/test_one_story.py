@@ -127,18 +127,24 @@ def test_all_views_tell_what_happened_in_a_saga_with_sub_agents(third):
             assert not wrong, f"SEED={seed}: {wrong[0]}\n{program}\n{faults}\n\n{run.timeline}\n\n{run.chat}"
 
 
+def stale_stops(timeline):
+    """Yield the stops at which an export, which keeps one `Past`, differs from the live card, which makes new ones."""
+    count = len(Past(timeline).stops)
+    live = {number: list(Past(timeline).pages_at(number)) for number in range(1, count + 1)}
+    for stride in (1, 7):
+        moving = Past(timeline)
+        numbers = [*range(1, count + 1, stride), 1]
+        yield from (number for number in numbers if list(moving.pages_at(number)) != live[number])
+
+
 @pytest.mark.slow
 def test_a_slider_that_moves_forward_shows_what_a_new_one_does():
-    """An exported file is built with one `Past`, and the live card makes one for each request."""
     for seed in seeds(STORIES // 10):
         program = saga_tree(seed)
         _, _, places = lived_through(program)
         _, world, _ = lived_through(program, faults_for(seed, places))
         run, _ = world.seen[-1]
-        timeline = run.timeline
-        moving = Past(timeline)
-        for number in [*range(1, len(moving.stops) + 1), 2]:
-            assert moving.at(number) == Past(timeline).at(number), f"SEED={seed}, record {number}"
+        assert not list(stale_stops(run.timeline)), f"SEED={seed}"
 
 
 @pytest.mark.parametrize("host", [host if host == "workflow" else slow(host) for host in HOSTS])
@@ -150,5 +156,5 @@ def test_all_views_agree_on_a_program_that_has_crashed(host):
         first.execute()
         _, left = HOSTS[host](rng.choice(first.crashes), program, rng).execute()
         run = asyncio.run(watched(left))
-        wrong = list(disagreements(run))
+        wrong = list(disagreements(run)) or [f"stop {number} is stale" for number in stale_stops(run.timeline)]
         assert not wrong, f"SEED={seed}: {wrong[0]}\n{program.source}\n\n{run.timeline}\n\n{run.chat}"
