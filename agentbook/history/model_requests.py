@@ -162,7 +162,8 @@ class RequestLog:
         except (LookupError, ValueError):
             return None
         declared = [ToolSpec(tool["name"], tool["description"], tool.pop("declared", tool["schema"])) for tool in tools]
-        return Request(model=model, tools=tools, declared_tools=declared, messages=messages, **options)
+        request = Request(model=model, tools=tools, declared_tools=declared, **options)
+        return request.model_copy(update={"messages": messages})  # each was validated once, and a long run has many
 
     def _keys(self, record: WithRequest) -> list[str]:
         """Return the keys of a request's parts. A range stands for known keys, in the order of their first use."""

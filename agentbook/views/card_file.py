@@ -17,6 +17,8 @@ from html import escape
 from itertools import pairwise
 from typing import cast
 
+from pydantic_core import PydanticSerializationError, to_json
+
 from agentbook.base.file_writing import FileKind
 from agentbook.durable.runs.run_index import Report, no_report
 from agentbook.views import words
@@ -35,8 +37,8 @@ EXPORTED_PAGE = FileKind("an exported page", rb'(?s).*<meta name="generator" con
 _FEWEST_STOPS = 20
 _AROUND_TAKEOVER = 5  # records on each side
 # Where a reply's JSON is cut. This affects only the file's size.
-_CUTS = ("</tr>", '<div class=\\"ab-message', "<img ")
-_PICTURE = re.compile(r";base64,[\w+/=]+")
+_CUTS = (b"</tr>", b'<div class=\\"ab-message', b"<img ")
+_PICTURE = re.compile(rb";base64,[\w+/=]+")
 
 _Reply = tuple[list[str], Message]
 """A reply, with the keys that `replyKey` in `card_file.js` gives its requests."""
@@ -91,21 +93,25 @@ def render_static(title: str, html: str) -> bytes:
 
 def _packed(replies: Iterable[_Reply]) -> str:
     """Store each reply as the differences between the indexes of its pieces, which compress better than the indexes."""
-    pieces: dict[str, int] = defaultdict(lambda: len(pieces))
+    pieces: dict[bytes, int] = defaultdict(lambda: len(pieces))
     steps: dict[str, list[int]] = {}
     for keys, reply in replies:
-        indexes = [pieces[piece] for piece in _pieces_of(json.dumps(reply))]
+        indexes = [pieces[piece] for piece in _pieces_of(reply)]
         differences = [index - previous for previous, index in pairwise([0, *indexes])]
         steps |= dict.fromkeys(keys, differences)
-    stored = json.dumps({"pieces": list(pieces), "replies": steps}, separators=(",", ":"))
+    stored = json.dumps({"pieces": [piece.decode() for piece in pieces], "replies": steps}, separators=(",", ":"))
     return b64encode(gzip.compress(stored.encode(), mtime=0)).decode()
 
 
-def _pieces_of(text: str) -> list[str]:
-    """Cut JSON, which never has a null character. One pattern for all cuts would be several times slower."""
+def _pieces_of(reply: Message) -> list[bytes]:
+    """Cut a reply's JSON, which never has a null byte. One pattern for all cuts would be several times slower."""
+    try:
+        data = to_json(reply)
+    except PydanticSerializationError:  # a lone surrogate, which only the slower encoder escapes
+        data = json.dumps(reply).encode()
     for cut in _CUTS:
-        text = text.replace(cut, f"{cut}\0")
-    return _PICTURE.sub("\\g<0>\0", text).split("\0")
+        data = data.replace(cut, cut + b"\0")
+    return _PICTURE.sub(b"\\g<0>\0", data).split(b"\0")
 
 
 def _replies(card: ReadOnlyCard, report: Report) -> Iterator[_Reply]:

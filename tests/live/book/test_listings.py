@@ -184,7 +184,7 @@ class Terminal(io.StringIO):
         return True
 
 
-def test_long_reads_show_progress_only_on_a_terminal(unaudited, monkeypatch, capsys):
+def test_long_reads_show_progress_only_on_a_terminal(unaudited, monkeypatch, capsys, tmp_path):
     book = unaudited
     fill(book, 110)
     monkeypatch.setattr(progress, "REFRESH_SECONDS", 0)
@@ -196,11 +196,16 @@ def test_long_reads_show_progress_only_on_a_terminal(unaudited, monkeypatch, cap
         "Counting tokens: 100 of 110 runs": runs.to_frame,
         "Reading calls: 109 of 110 runs": runs.graph,
         "Reading costs: 109 of 110 runs": book.costs,
+        "Exporting: 100%": lambda: book.get("original").export(tmp_path / "run.html"),
     }
     for text, read in reads.items():
         with redirect_stderr(Terminal()) as terminal:
             read()
         assert text in terminal.getvalue()
+    results = book.map(echo, [1, 2], name="rows")
+    with redirect_stderr(Terminal()) as terminal:
+        book.export(results, tmp_path / "rows.html")
+    assert "Exporting: 1 of 2 runs" in terminal.getvalue()
     book.costs()
     assert capsys.readouterr() == ("", "")
 

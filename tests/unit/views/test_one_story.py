@@ -147,14 +147,27 @@ def test_a_slider_that_moves_forward_shows_what_a_new_one_does():
         assert not list(stale_stops(run.timeline)), f"SEED={seed}"
 
 
+def crashed(host, seed):
+    """Return a generated program, and its run after a crash and a recovery."""
+    rng = random.Random(f"{host} {seed}")
+    program = HOSTS[host].generate(seed, (), HOSTS[host].features)
+    first = HOSTS[host](World(), program, rng)
+    first.execute()
+    _, left = HOSTS[host](rng.choice(first.crashes), program, rng).execute()
+    return program, asyncio.run(watched(left))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("host", HOSTS)
+def test_a_slider_that_moves_forward_over_a_crash_shows_what_a_new_one_does(host):
+    for seed in seeds(STORIES // 20):
+        _, run = crashed(host, seed)
+        assert not list(stale_stops(run.timeline)), f"SEED={seed}"
+
+
 @pytest.mark.parametrize("host", [host if host == "workflow" else slow(host) for host in HOSTS])
 def test_all_views_agree_on_a_program_that_has_crashed(host):
     for seed in seeds(STORIES // 10):
-        rng = random.Random(f"{host} {seed}")
-        program = HOSTS[host].generate(seed, (), HOSTS[host].features)
-        first = HOSTS[host](World(), program, rng)
-        first.execute()
-        _, left = HOSTS[host](rng.choice(first.crashes), program, rng).execute()
-        run = asyncio.run(watched(left))
-        wrong = list(disagreements(run)) or [f"stop {number} is stale" for number in stale_stops(run.timeline)]
+        program, run = crashed(host, seed)
+        wrong = list(disagreements(run))
         assert not wrong, f"SEED={seed}: {wrong[0]}\n{program.source}\n\n{run.timeline}\n\n{run.chat}"

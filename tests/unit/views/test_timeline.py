@@ -26,6 +26,8 @@ from agentbook.durable.journal.records import (
 from agentbook.durable.runs.retries import RetryPolicy
 from agentbook.durable.runs.snapshots import StepSnapshot
 from agentbook.views.run_facts import RefusedWrite, RunFacts
+from agentbook.views.timeline import slider
+from agentbook.views.timeline.outline import outline
 from agentbook.views.timeline.run_timeline import Timeline, build
 from agentbook.views.timeline.slider import PAGE, Past, present
 from agentbook.views.timeline.table import shortened
@@ -278,6 +280,31 @@ def test_the_slider_shows_the_run_as_it_was_and_what_a_crash_would_do():
         ["2.3", "⋯ started", "↻ runs again: safe"],
         ["an unrecorded model request or safe step", "runs, even if it was in flight"],
     ]
+
+
+def many_steps(count: int) -> Story:
+    story = claimed()
+    for number in range(count):
+        story.add(StepValue(name=f"step{number}", value=number))
+    return story
+
+
+@pytest.mark.parametrize("story_of", [stories.many_turns, many_steps])
+def test_a_slider_that_moves_forward_outlines_only_the_newest_rows(story_of, monkeypatch):
+    sizes = []
+
+    def counted(*arguments):
+        lines = outline(*arguments)
+        sizes.append(len(lines))
+        return lines
+
+    timeline = build(story_of(30).records)
+    past = Past(timeline)
+    monkeypatch.setattr(slider, "outline", counted)
+    for number in range(1, len(past.stops) + 1):
+        pages = list(past.pages_at(number))
+    assert max(sizes) < 10
+    assert pages == list(Past(timeline).pages_at(len(past.stops)))
 
 
 def test_the_slider_stops_at_the_records_of_sub_agents():
