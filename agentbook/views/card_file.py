@@ -100,7 +100,7 @@ def _packed(replies: Iterable[_Reply]) -> str:
         differences = [index - previous for previous, index in pairwise([0, *indexes])]
         steps |= dict.fromkeys(keys, differences)
     stored = json.dumps({"pieces": [piece.decode() for piece in pieces], "replies": steps}, separators=(",", ":"))
-    return b64encode(gzip.compress(stored.encode(), mtime=0)).decode()
+    return b64encode(gzip.compress(stored.encode(), compresslevel=6, mtime=0)).decode()
 
 
 def _pieces_of(reply: Message) -> list[bytes]:

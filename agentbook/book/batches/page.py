@@ -14,7 +14,7 @@ from agentbook.book.batches.batch import BatchRow
 from agentbook.book.batches.card import BatchCard
 from agentbook.book.batches.rows import read_for_export
 from agentbook.book.reading.progress import call_reporting, reporting
-from agentbook.book.run import Run, read_for_card
+from agentbook.book.run import Run
 from agentbook.durable.runs import storage
 from agentbook.views import card_file, values
 from agentbook.views.chat.display import conversation_html
@@ -61,7 +61,7 @@ async def _read(book: Book, runs: Sequence[str]) -> dict[str, Callable[[], ReadO
 
     async def read(run: str) -> None:
         with storage.unless_unreadable(run), suppress(RunNotFound):
-            builders[run] = await read_for_card(Run(book, run))
+            builders[run] = await Run(book, run)._read_for_card()
 
     await for_each(runs, len(runs), read)
     return builders

@@ -36,7 +36,11 @@ def reading_progress(*, is_wanted: bool = True, describe: Describe = words.progr
     bar = _notebook_bar if is_kernel else _terminal_bar
     with ExitStack() as displays:
         opened = cache(lambda: displays.enter_context(bar()))
-        yield throttled(lambda *progress: opened()(*progress), describe) if is_shown else no_report
+
+        def draw(text: str, done: int, total: int) -> None:
+            opened()(text, done, total)
+
+        yield throttled(draw, describe) if is_shown else no_report
 
 
 def throttled(draw: Draw, describe: Describe) -> Report:

@@ -84,8 +84,9 @@ def rows_of(lines: Sequence[Line]) -> list[Row]:
 
 def sections(rows: list[Row], timeline: RunTree | None) -> list[Section]:
     """Put rows under their processes. With too many processes, each turn has only its own."""
-    if rows and len(_processes(rows)) <= _MOST_COLUMNS:
-        return [Section(_columns(_processes(rows), timeline), rows)]
+    numbers = _processes(rows)
+    if rows and len(numbers) <= _MOST_COLUMNS:
+        return [Section(_columns(numbers, timeline), rows)]
     turns = [list(group) for _, group in groupby(rows, key=lambda row: row.turn)]
     found: list[Section] = []
     for numbers, alike in groupby(turns, key=_processes):
