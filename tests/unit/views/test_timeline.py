@@ -282,6 +282,14 @@ def test_the_slider_shows_the_run_as_it_was_and_what_a_crash_would_do():
     ]
 
 
+@pytest.mark.parametrize("story_of", [recovered, stories.three_holders, stories.two_attempts, stories.halted])
+def test_a_slider_that_moves_forward_builds_the_rows_again_that_a_record_changes(story_of):
+    timeline = build(story_of().records)
+    past = Past(timeline)
+    for number in range(1, len(past.stops) + 1):
+        assert list(past.pages_at(number)) == list(Past(timeline).pages_at(number))
+
+
 def many_steps(count: int) -> Story:
     story = claimed()
     for number in range(count):
