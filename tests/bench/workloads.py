@@ -213,7 +213,7 @@ def w10(folder: Path, records: int, rounds: int) -> dict[str, Figures]:
 
 def w11(folder: Path, rounds: int) -> dict[str, Figures]:
     """Imports, in a process each: the package, and a book."""
-    found: dict[str, list[float]] = {"agentbook": [], "agentbook.book": []}
+    found: dict[str, list[float]] = {"agentbook": [], "agentbook.book.book": []}
     for _ in range(rounds + 1):
         for module, took in found.items():
             code = f"import time; t = time.process_time(); import {module}; print(time.process_time() - t)"
