@@ -68,7 +68,8 @@ from agentbook.notebook.widget_assets import WidgetAssets, shared_assets
 from agentbook.views import card_file, messages, words
 from agentbook.views.card import Found, Frame, TabName, for_execution
 from agentbook.views.chat import display as chat_display
-from agentbook.views.chat.exchanges import exchange_of, frame_below_cell
+from agentbook.views.chat.exchanges import exchange_of, frame_below_cell, inactive_state
+from agentbook.views.chat.layout import exchange_starts
 from agentbook.views.dashboard import RunQuery
 from agentbook.views.graph import run_graph as graph
 from agentbook.views.html import guarded, stylesheet
@@ -398,6 +399,23 @@ class LiveWidget(anywidget.AnyWidget):
         self.send(reply)
 
 
+@dataclass(frozen=True)
+class _SavedTabs:
+    """The HTML of a run's timeline and graph, by tab, and the run's state and turn when they were rendered."""
+
+    html: dict[str, str]
+    state: object
+    turn: int
+    is_answered: bool
+
+    def with_notice(self) -> dict[str, str]:
+        noticed: dict[str, str] = {}
+        for tab, html in self.html.items():
+            notice = words.SAVED_UP_TO.format(turn=self.turn, tab=tab)
+            noticed[tab] = f'<div class="ab-bar ab-quiet">{notice}</div>{html}'
+        return noticed
+
+
 class CardWidget(LiveWidget):
     """The live card of a run.
 
@@ -415,7 +433,8 @@ class CardWidget(LiveWidget):
         self._next_save: asyncio.TimerHandle | None = None
         self._held_back: object = None  # the request id of the message that got a warning
         self._drawing = asyncio.Lock()
-        self._graph: dict[object, str] = {}  # the latest drawing, by the state that it shows
+        self._tabs: _SavedTabs | None = None
+        self._inactive_state: object = None  # of the static copy, unless that has yet to get its tabs
         self._presenter = None
         self._messages: dict[str, str | None] = {}  # the exchange that the card has shown of each run
         self._forks: dict[str, str] = {}  # the latest fork that the card has made of each run
@@ -510,6 +529,9 @@ class CardWidget(LiveWidget):
 
     def _save_soon(self) -> None:
         """Update the static copy now, and again with the graph, which takes a while to draw."""
+        state = inactive_state(self._views.chat.chat, self._card.message)
+        if state is not None and state == self._inactive_state:
+            return
         self.save(self._static())
         task = asyncio.create_task(self._save_with_graph(), name=f"saved graph {self._card.run.id}")
         _drawings[task] = self._views
@@ -517,25 +539,43 @@ class CardWidget(LiveWidget):
         task.add_done_callback(report)
 
     async def _save_with_graph(self) -> None:
-        is_terminal = self._marimo is None and not _is_kernel()
-        if self._saves_only_chat or is_terminal:
-            return
         async with self._drawing:
             timeline = self._views.timeline.timeline
+            if not self._needs_tabs or (self._tabs and self._tabs.state == _state_of(timeline)):
+                return
             state = _state_of(timeline)
-            if state not in self._graph:
-                self._graph = {state: await asyncio.to_thread(lambda: graph.of_run(timeline).to_html())}
-                self.save(self._static())
+            is_answered = self._views.chat.chat.frame.is_finished
+            table = timeline.table_html()
+            drawing = await asyncio.to_thread(lambda: graph.of_run(timeline).to_html())
+            if state != _state_of(self._views.timeline.timeline):
+                return  # the next idle state is drawn instead
+            html = {"timeline": table, "graph": drawing}
+            self._tabs = _SavedTabs(html, state, timeline.history.totals.turns, is_answered)
+            self.save(self._static())
+
+    @property
+    def _needs_tabs(self) -> bool:
+        is_terminal = self._marimo is None and not _is_kernel()
+        return not (self._saves_only_chat or is_terminal or self._final_tabs())
+
+    def _final_tabs(self) -> _SavedTabs | None:
+        """Return the tabs that a conversation's chat keeps. Rendering them for each answer would cost ever more."""
+        tabs = self._tabs
+        if tabs is None or not tabs.is_answered or self._card.tab != "chat":
+            return None
+        return tabs if exchange_starts(self._views.chat.chat.rows) else None
 
     @property
     def _saves_only_chat(self) -> bool:
-        """True for a later message of a conversation. The first cell saves the timeline and graph of the whole run."""
+        """True for a later message of a conversation. Only the first cell saves a timeline and a graph."""
         return bool(self._card.message) and self._card.tab == "chat"
 
     def _chat(self) -> chat_display.Chat:
         return exchange_of(self._views.chat.chat, self._card.message, self._card.typed).chat
 
     def _static(self) -> dict[str, object]:
+        state = inactive_state(self._views.chat.chat, self._card.message)
+        self._inactive_state = None if self._needs_tabs else state
         chat = replace(self._chat(), frame=self._frame())
         text = str(chat)
         if _is_working(chat):
@@ -544,11 +584,17 @@ class CardWidget(LiveWidget):
         if self._saves_only_chat:
             return {"text/html": render({}), "text/plain": text}
         timeline = self._views.timeline.timeline
-        if chat.frame.tab == "timeline" or chat.frame.eventful:
+        if chat.frame.tab == "timeline" or (chat.frame.eventful and state is None):
             text += f"\n\n{timeline}"
-        drawing = self._graph.get(_state_of(timeline), _NOT_DRAWN)
-        tabs = {"timeline": timeline.table_html(), "graph": drawing}
-        return {"text/html": render(tabs), "text/plain": text}
+        return {"text/html": render(self._html_of_tabs(timeline)), "text/plain": text}
+
+    def _html_of_tabs(self, timeline: Timeline) -> dict[str, str]:
+        final = self._final_tabs()
+        if final is not None:
+            return final.with_notice()
+        if self._tabs and self._tabs.state == _state_of(timeline):
+            return self._tabs.html
+        return {"timeline": timeline.table_html(), "graph": _NOT_DRAWN}
 
     def _frame(self) -> Frame:
         card = self._card
@@ -567,6 +613,8 @@ class CardWidget(LiveWidget):
 
     def _present(self, card: RunCard) -> None:
         self._card = card
+        self._tabs = None
+        self._inactive_state = None
         self._messages[card.run.id] = card.message
         with _sharing:
             self._views = _views_of(card.run)

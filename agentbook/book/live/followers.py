@@ -61,6 +61,7 @@ _ALIVE_SECONDS = 3.0
 
 Changed = Callable[[list[ViewMessage]], None]
 
+CHAT_CHANGED: ViewMessage = {"type": "changed"}
 
 FLUSH_SECONDS = 0.05
 """The interval between two messages with streamed text. The first one is sent immediately."""
@@ -446,6 +447,8 @@ class LiveTimeline(LiveView):
 class LiveChat(LiveView):
     """The live chat of a run. Unless it is `with_tries`, it shows nothing that comes from another try.
 
+    Its listeners get the changes of the drafts, and `CHAT_CHANGED`. Each finds the changes of the part that it shows.
+
     Attributes:
         in_flight: what the calls that are not recorded yet have streamed. Any thread may read it.
     """
@@ -475,7 +478,10 @@ class LiveChat(LiveView):
     def reread_tries(self) -> None:
         """Look for other tries again at the next refresh."""
         self._tries.forget_others()
-        self._earlier = None
+        if self._earlier is not None:
+            run, earlier = self._earlier
+            if earlier or run.fork is not None:  # earlier tries have ended, so they get no further steers
+                self._earlier = None
 
     def troubled(self) -> list[ViewMessage]:
         return self._update(self.chat)
@@ -485,17 +491,11 @@ class LiveChat(LiveView):
         trouble = self.live.trouble
         if trouble:
             chat = replace(chat, frame=replace(chat.frame, state=trouble, tone="bad", since=None))
-        changed = chat_display.changes(self.chat, chat, self._shown) if self._listeners else []
+        is_same = (chat, chat.tries, chat.left_out) == (self.chat, self.chat.tries, self.chat.left_out)
         if _withdrawn(chat) != _withdrawn(self.chat):
             self.live.wake()  # a notebook's saved copy of the card still has the text
         self.chat = chat
-        return changed
-
-    async def snapshot(self, request: str | None = None) -> ViewMessage:
-        """Return the full state for the view that sent `request`, or for all views. May read the journal."""
-        await self.ready()
-        self._flush()
-        return chat_display.snapshot(self.chat, self._shown, request)
+        return [] if is_same else [CHAT_CHANGED]
 
     @property
     def drafts(self) -> tuple[Draft, ...]:
@@ -506,13 +506,14 @@ class LiveChat(LiveView):
         if self._drafts.receive(preview) and self._flushing is None:
             interval = max(FLUSH_SECONDS, _SHARE * self._rendering)
             wait = max(0.0, self._flushed + interval - time.monotonic())
-            self._flushing = asyncio.get_running_loop().call_later(wait, self._flush)
+            self._flushing = asyncio.get_running_loop().call_later(wait, self.flush)
 
     def recorded(self, record: Record) -> None:
         if references(record):
             self._large.append(record)
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
+        """Send the streamed text that the listeners have not received yet."""
         if self._flushing is not None:
             self._flushing.cancel()
         self._flushing = None

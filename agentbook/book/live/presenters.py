@@ -15,7 +15,7 @@ from agentbook.base import system
 from agentbook.base.errors import JournalUnavailable, UsageError
 from agentbook.book import Book
 from agentbook.book.live.book_follower import LiveRuns
-from agentbook.book.live.followers import LiveChat, LiveRun, LiveTimeline
+from agentbook.book.live.followers import CHAT_CHANGED, LiveChat, LiveRun, LiveTimeline
 from agentbook.book.live.graph_presenter import GraphPresenter
 from agentbook.book.live.timeline_presenter import TimelinePresenter
 from agentbook.history.calls import Call
@@ -24,7 +24,7 @@ from agentbook.views import dashboard
 from agentbook.views.card import Frame
 from agentbook.views.chat import display as chat_display
 from agentbook.views.chat.call_panel import Panel
-from agentbook.views.chat.exchanges import exchange_of
+from agentbook.views.chat.exchanges import exchange_of, inactive_state
 from agentbook.views.dashboard import Dashboard, RunQuery
 from agentbook.views.messages import Message, to_json
 
@@ -85,6 +85,7 @@ class CardPresenter:
         self._message = message
         self._typed = typed
         self._exchange = exchange_of(views.chat.chat, message, typed)
+        self._inactive_state: object = None
         self._send = send
         self._chat = views.chat
         self._frame = frame or (lambda: views.chat.chat.frame)
@@ -95,24 +96,20 @@ class CardPresenter:
 
     async def open(self, request: str | None = None) -> None:
         """Send a snapshot to the view that sent `request`, or to all views, and then every change."""
-        if self._message is None:
-            snapshot = await self._chat.snapshot(request)
-            self._chat.listen(id(self), self._send_all)
-        else:
-            await self._chat.ready()
-            self._exchange = exchange_of(self._chat.chat, self._message, self._typed)
-            snapshot = self._snapshot(request)
-            self._chat.listen(id(self), self._update_exchange)
-        self._send_all([snapshot])
+        await self._chat.ready()
+        self._chat.flush()
+        self._exchange = exchange_of(self._chat.chat, self._message, self._typed)
+        self._inactive_state = inactive_state(self._chat.chat, self._message)
+        self._chat.listen(id(self), self._update)
+        self._send_all([self._snapshot(request)])
 
     def _snapshot(self, request: str | None = None) -> Message:
         drafts = self._chat.drafts if self._exchange.is_current else ()
         return chat_display.snapshot(self._exchange.chat, drafts, request)
 
-    def _update_exchange(self, changes: list[Message]) -> None:
-        """Send those `changes` of the whole chat that affect this card's exchange."""
-        streamed = [change for change in changes if change["type"] in ("draft", "drafts", "alive")]
-        if len(streamed) < len(changes):
+    def _update(self, changes: list[Message]) -> None:
+        """Send what has changed in this card's exchange."""
+        if CHAT_CHANGED in changes and self._may_have_changed():
             old = self._exchange
             self._exchange = exchange_of(self._chat.chat, self._message, self._typed)
             updates = chat_display.changes(old.chat, self._exchange.chat)
@@ -122,7 +119,12 @@ class CardPresenter:
                 return
             self._send_all(updates)
         if self._exchange.is_current:
-            self._send_all(streamed)
+            self._send_all([change for change in changes if change != CHAT_CHANGED])
+
+    def _may_have_changed(self) -> bool:
+        before = self._inactive_state
+        self._inactive_state = inactive_state(self._chat.chat, self._message)
+        return before is None or before != self._inactive_state
 
     async def answer(self, message: Mapping[str, object]) -> None:
         request = str(message.get("id"))

@@ -39,16 +39,18 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from html import escape
+from itertools import pairwise
 
 from pydantic import JsonValue
 
 from agentbook.base.differences import common_prefix_length
+from agentbook.base.ids import CELL_REQUEST, OPENING
 from agentbook.base.notices import printable
 from agentbook.views import markdown, model_activity, values, words
 from agentbook.views.card import Frame
 from agentbook.views.chat.asks import UNSAFE
 from agentbook.views.chat.call_panel import Panel
-from agentbook.views.chat.layout import PlacedEntry, arrange
+from agentbook.views.chat.layout import PlacedEntry, arrange, exchange_starts
 from agentbook.views.chat.left_out import LeftOut
 from agentbook.views.chat.types import YOU, Ask, Box, Draft, Entry, InputStatus
 from agentbook.views.html import breakable, figure
@@ -100,6 +102,17 @@ class Chat:
     def layout(self) -> list[PlacedEntry]:
         """The rows and their counted lines, from top to bottom."""
         return arrange(self.rows, self.finished_at)
+
+    @cached_property
+    def exchanges(self) -> dict[str, tuple[Entry, ...]]:
+        """The rows from each cell's message up to the next one's, in order, by the message's request id."""
+        starts = {OPENING: 0}
+        for at in exchange_starts(self.rows):
+            request = self.rows[at].request
+            if request and request.startswith(CELL_REQUEST):
+                starts.setdefault(request, at)
+        parts = (self.rows[start:end] for start, end in pairwise([*starts.values(), len(self.rows)]))
+        return dict(zip(starts, parts, strict=True))
 
     @property
     def entries(self) -> tuple[Entry, ...]:
@@ -588,13 +601,13 @@ def done(request: str) -> Message:
     return {"type": "done", "id": request}
 
 
-def changes(old: Chat, new: Chat, drafts: Sequence[Draft] = ()) -> list[Message]:
+def changes(old: Chat, new: Chat) -> list[Message]:
     """Return the update messages that turn `old` into `new`."""
     known = {placed.entry.id: placed for placed in old.layout}
     changed = [placed for placed in new.layout if known.pop(placed.entry.id, None) != placed]
     removed = known.keys()  # by a new try of a block
     if removed or len(changed) > SHOWN:  # a takeover changes the origin of every step of a workflow
-        return [snapshot(new, drafts)]
+        return [snapshot(new, ())]
     found: list[Message] = [{"type": "entry", "entry": entry} for entry in _sent(changed)]
     for part in ("head", "frame", "queue", "asks", "box"):
         if getattr(old, part) != getattr(new, part):

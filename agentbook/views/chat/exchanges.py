@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from itertools import chain
+from typing import NamedTuple
 
 from agentbook.base import ids
 from agentbook.base.ids import CELL_REQUEST
@@ -14,7 +15,7 @@ from agentbook.views.card import Frame
 from agentbook.views.chat.asks import approval, warning, with_position
 from agentbook.views.chat.display import Chat
 from agentbook.views.chat.left_out import LeftOut, for_approval, in_words
-from agentbook.views.chat.types import Ask, Box, Entry
+from agentbook.views.chat.types import Ask, Box, Entry, InputStatus
 from agentbook.views.reads import reads_line
 from agentbook.views.tries import TryFacts
 from agentbook.views.untrusted_text import sentence
@@ -33,6 +34,17 @@ class ChatExchange:
     is_current: bool
 
 
+class _Inactive(NamedTuple):
+    """What is particular to an exchange that is not the current one."""
+
+    rows: tuple[Entry, ...]
+    queue: tuple[InputStatus, ...]
+    state: str
+    tone: words.Tone
+    check: str | None
+    summary: str = ""
+
+
 def exchange_of(chat: Chat, message: str | None, typed: str | None = None) -> ChatExchange:
     """Return the exchange of the message with this request id. For None, return the whole chat.
 
@@ -41,9 +53,30 @@ def exchange_of(chat: Chat, message: str | None, typed: str | None = None) -> Ch
     """
     if message is None:
         return ChatExchange(chat, is_current=True)
-    exchange = _exchange_of(_with_title(chat, message, typed), message)
-    exchange = replace(exchange, chat=_with_left_out_line(exchange.chat, message))
-    return replace(exchange, chat=_with_note(_without_message(exchange.chat, typed), message))
+    inactive = _inactive(chat, message)
+    if inactive is None:
+        queue = tuple(queued for queued in chat.queue if not queued.id.startswith(CELL_REQUEST))
+        part = replace(chat, rows=chat.exchanges[message], queue=queue)
+    else:
+        part = _inactive_chat(chat, inactive)
+    part = _with_left_out_line(_with_title(part, message, typed), message)
+    return ChatExchange(_with_note(_without_message(part, typed), message), is_current=inactive is None)
+
+
+def inactive_state(chat: Chat, message: str | None) -> object:
+    """Return a value that changes only if the card of a message must, or None if its exchange is the current one.
+
+    Every card of a conversation asks after each change, so this must cost far less than `exchange_of`.
+    """
+    if message is None:
+        return None
+    inactive = _inactive(chat, message)
+    if inactive is None:
+        return None
+    frame = chat.frame
+    tries = chat.tries and (chat.tries.note(message, is_idle=True), chat.tries.reads.get(message))
+    lacking = chat.left_out and chat.left_out.get(message)
+    return inactive, frame.title, frame.agent, frame.news, tries, lacking
 
 
 def _with_title(chat: Chat, message: str, typed: str | None) -> Chat:
@@ -151,49 +184,30 @@ def _with_left_out_line(chat: Chat, message: str | None) -> Chat:
     return replace(chat, frame=replace(chat.frame, left_out=line))
 
 
-def _exchange_of(chat: Chat, message: str) -> ChatExchange:
-    rows = chat.rows
-    start = 0
-    if message != OPENING:
-        requests = [entry.request for entry in rows]
-        if message not in requests:
-            return _unread(chat, message)
-        start = requests.index(message)
-        if not _starts_exchange(rows, start):
-            return _inactive(replace(chat, rows=(rows[start],), queue=()), "read", "ok")
-
-    for end in range(start + 1, len(rows)):
-        if _starts_exchange(rows, end):
-            answered = replace(chat, rows=rows[start:end], queue=())
-            return _inactive(answered, words.FINISHED, "ok", words.CONTINUED)
-    queue = tuple(queued for queued in chat.queue if not queued.id.startswith(CELL_REQUEST))
-    return ChatExchange(replace(chat, rows=rows[start:], queue=queue), is_current=True)
-
-
-def _starts_exchange(rows: Sequence[Entry], index: int) -> bool:
-    """Return whether an entry is a cell's message that gets its own answer. A steer does only after an answer."""
-    entry = rows[index]
-    if entry.request is None or not entry.request.startswith(CELL_REQUEST):
-        return False
-    return entry.is_follow_up or rows[index - 1].kind == "agent"
-
-
-def _unread(chat: Chat, message: str) -> ChatExchange:
+def _inactive(chat: Chat, message: str) -> _Inactive | None:
+    if message == next(reversed(chat.exchanges)):
+        return None
+    if message in chat.exchanges:
+        rows = chat.exchanges[message]
+        check = words.calls_to_check([entry.who for entry in rows if entry.origin == "outcome unknown"])
+        return _Inactive(rows, (), words.FINISHED, "ok", check, words.CONTINUED)
+    check = chat.head.check
+    steer = next((entry for entry in chat.rows if entry.request == message), None)
+    if steer is not None:
+        return _Inactive((steer,), (), "read", "ok", check)
     queue = tuple(queued for queued in chat.queue if queued.id == message)
-    waiting = replace(chat, rows=(), queue=queue)
     if not queue:
-        return _inactive(waiting, "not read", "quiet", words.NOT_SENT if chat.tries else "")
+        return _Inactive((), queue, "not read", "quiet", check, words.NOT_SENT if chat.tries else "")
     if queue[0].state in ("withdrawn", "unanswered"):
-        return _inactive(waiting, queue[0].state, "quiet")
-    if chat.asks:
-        return _inactive(waiting, "queued", "quiet", words.QUEUED_BEHIND_REQUEST)
-    return _inactive(waiting, "queued", "quiet")
+        return _Inactive((), queue, queue[0].state, "quiet", check)
+    return _Inactive((), queue, "queued", "quiet", check, words.QUEUED_BEHIND_REQUEST if chat.asks else "")
 
 
-def _inactive(chat: Chat, state: str, tone: words.Tone, summary: str = "") -> ChatExchange:
+def _inactive_chat(chat: Chat, inactive: _Inactive) -> Chat:
+    rows, queue, state, tone, check, summary = inactive
     frame = replace(
         chat.frame,
-        state=words.joined(state, chat.head.check),
+        state=words.joined(state, check),
         tone=tone,
         since=None,
         summary=summary,
@@ -201,7 +215,6 @@ def _inactive(chat: Chat, state: str, tone: words.Tone, summary: str = "") -> Ch
         cancel=False,
         is_finished=True,
     )
-    head = replace(chat.head, headline=state)
-    finished_at = max((entry.seq for entry in chat.rows), default=-1)
-    inactive = replace(chat, head=head, frame=frame, asks=(), box=Box(), finished_at=finished_at)
-    return ChatExchange(inactive, is_current=False)
+    head = replace(chat.head, headline=state, check=check)
+    finished_at = max((entry.seq for entry in rows), default=-1)
+    return replace(chat, head=head, rows=rows, queue=queue, frame=frame, asks=(), box=Box(), finished_at=finished_at)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import groupby
+from itertools import groupby, pairwise
 from typing import NamedTuple
 
 from agentbook.views import words
@@ -57,22 +57,19 @@ def arrange(entries: Sequence[Entry], finished_at: int) -> list[PlacedEntry]:
     Args:
         finished_at: the sequence of the record that has ended the latest finished exchange.
     """
-    ordered = [entry for exchange in _exchanges(entries) for entry in _with_figures_last(exchange, finished_at)]
+    ordered: list[Entry] = []
+    for start, end in pairwise([0, *exchange_starts(entries), len(entries)]):
+        ordered += _with_figures_last(entries[start:end], finished_at)
     return list(_Layout(ordered, finished_at).placed())
 
 
-def _exchanges(entries: Sequence[Entry]) -> list[list[Entry]]:
-    exchanges: list[list[Entry]] = [[]]
-    follows_answer = False
-    for entry in entries:
-        if entry.is_follow_up or (entry.request is not None and follows_answer):
-            exchanges.append([])
-        exchanges[-1].append(entry)
-        follows_answer = entry.kind == "agent"
-    return exchanges
+def exchange_starts(entries: Sequence[Entry]) -> list[int]:
+    """Return the indexes of the messages that get their own answer. A steer does only after an answer."""
+    messages = ((at, entry) for at, entry in enumerate(entries) if entry.request is not None)
+    return [at for at, entry in messages if entry.is_follow_up or (at > 0 and entries[at - 1].kind == "agent")]
 
 
-def _with_figures_last(exchange: list[Entry], finished_at: int) -> list[Entry]:
+def _with_figures_last(exchange: Sequence[Entry], finished_at: int) -> Sequence[Entry]:
     finished = [entry for entry in exchange if entry.seq <= finished_at]
     drawn = {entry.id: entry for entry in finished if entry.panel and entry.panel.has_figures}
     if not 0 < len(drawn) <= _MOST_FIGURES:

@@ -36,12 +36,13 @@ def test_a_view_that_is_opened_as_its_run_ends_shows_it(book):
         for _ in range(len(live.run)):
             await asyncio.sleep(0)
         async with asyncio.timeout(DEADLINE):
-            return await chat.snapshot()
+            await chat.ready()
+        return chat.chat
 
     for turns in range(1, 25):
         run = book.start(ends, run_id="r" * turns)
         shown = book.core.service.call(show_both, LiveRun(book, run.id))
-        assert shown["chat"]["head"]["status"] == "completed"
+        assert shown.head.status == "completed"
 
 
 def test_every_chat_shows_the_content_of_large_messages(book):
