@@ -606,6 +606,8 @@ class CardWidget(LiveWidget):
             frame = replace(frame, original=None)
         events = (self._views.live.history.event_at(row.seq) for row in reversed(chat.rows))
         last = next((event.at for event in events if event), None)
+        if frame.summary == words.CONTINUED:
+            frame = replace(frame, ended=last)  # whatever the run does later
         frame = for_execution(frame, card.found, self._made, tab=card.tab, checked=card.checked, last=last)
         is_newest = frame.tries is None or frame.tries.newest == card.run.id
         may_update = self._right == "run" and is_newest and frame.is_finished

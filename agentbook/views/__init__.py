@@ -52,4 +52,6 @@ _IN_SUBPACKAGES = {
 def __getattr__(name: str) -> object:
     if name not in __all__:
         raise AttributeError(f"module 'agentbook.views' has no attribute {name!r}")
-    return import_module(f"agentbook.views.{_IN_SUBPACKAGES.get(name, name)}")
+    module = import_module(f"agentbook.views.{_IN_SUBPACKAGES.get(name, name)}")
+    globals()[name] = module
+    return module

@@ -245,6 +245,35 @@ def test_the_name_of_a_run_may_have_a_variable_and_means_its_newest_try(kernel):
     assert ran(kernel, "%followup old --wait more", cellId="order-more").answer == "Refund | more"
 
 
+@pytest.mark.parametrize("tries", [1, 2])
+def test_a_follow_up_sends_nothing_to_the_cards_of_finished_exchanges(kernel, tries):
+    for number in range(tries):
+        first = ran(kernel, f"%%turn talker --wait\nOpening {number}", cellId=f"silent-{tries}")
+
+    def follow_up(text):
+        return ran(kernel, f"%followup --wait {text}", cellId=f"silent-{tries}-{text}")
+
+    def sent_to(cell):
+        return len(cell.outputs), len(kernel.told(cell.chat))
+
+    second = follow_up("two")
+    third = follow_up("three")
+    before = sent_to(first), sent_to(second)
+    follow_up("four")
+    assert (sent_to(first), sent_to(second)) == before
+    assert "Continued in another cell" in kernel.told(third.chat)[-1]["chat"]["frame"]["summary"]
+
+    saved = first.outputs[-1].content["data"]["text/html"]
+    assert saved.count("This copy ends at turn 1,") == 2
+    assert "<svg" in saved
+    kernel.send(first.chat, {"type": "snapshot", "part": "timeline", "id": "tab"})
+    assert "four" in str(kernel.until(lambda: kernel.told(first.widget)))
+
+    ran(kernel, "%%turn talker --wait\nEdited", cellId=f"silent-{tries}")
+    kernel.until(lambda: "This is an earlier try" in second.card)
+    assert kernel.told(second.chat)[-1]["frame"]["tries"]["is_outdated"]
+
+
 def crash_and_remove_the_tool(kernel, parameters, cell_id):
     """Crash a cell in a call of its agent's only tool, remove that tool, and return the cell's code."""
     ran(kernel, f"@tool(replay='safe')\ndef post({parameters}) -> str:\n    return 'posted'")

@@ -74,7 +74,7 @@ def inactive_state(chat: Chat, message: str | None) -> object:
     if inactive is None:
         return None
     frame = chat.frame
-    tries = chat.tries and (chat.tries.note(message, is_idle=True), chat.tries.reads.get(message))
+    tries = chat.tries and chat.tries.concerning(message)
     lacking = chat.left_out and chat.left_out.get(message)
     return inactive, frame.title, frame.agent, frame.news, tries, lacking
 

@@ -13,9 +13,9 @@ from support.views_stories import Story
 from agentbook import Image
 from agentbook.base import codec
 from agentbook.base.ids import OPENING
-from agentbook.durable.journal.records import Wait
+from agentbook.durable.journal.records import InputPlaced, Wait
 from agentbook.views.chat import display
-from agentbook.views.chat.exchanges import exchange_of, frame_below_cell
+from agentbook.views.chat.exchanges import exchange_of, frame_below_cell, inactive_state
 from agentbook.views.chat.transcript import build
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline import run_timeline
@@ -224,3 +224,25 @@ def test_a_card_repeats_neither_the_message_of_its_cell_nor_its_own_first_messag
     assert frame_below_cell(titled, QUESTION).title == "Rain study"
     named = replace(chat, frame=replace(chat.frame, title="order-42"))
     assert frame_below_cell(named, "order-42 is late").title == "order-42"
+
+
+def test_a_finished_exchange_warns_of_its_own_unknown_outcome_whatever_follows():
+    story = Story()
+    turn(story, 0)
+    story.interrupted(story.intent(1, "refund", "unsafe"))
+    story.commit()
+    answered(story)
+
+    def after_follow_up(message):
+        story.turn(story.iteration + 1).claim("kernel 1", f"{story.iteration:04x}")
+        story.add(InputPlaced(request_id=message, mode="follow_up", content="More.", position=0))
+        return build(story.records, FACTS)
+
+    first = after_follow_up("cell:two")
+    answered(story)
+    later = after_follow_up("cell:three")
+
+    assert inactive_state(first, "cell:two") is None
+    assert inactive_state(first, OPENING) == inactive_state(later, OPENING)
+    assert exchange_of(later, OPENING).chat.frame.state == "finished · check whether refund went through"
+    assert exchange_of(later, "cell:two").chat.frame.state == "finished"
