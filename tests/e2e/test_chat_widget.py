@@ -456,7 +456,7 @@ def test_what_was_said_stands_once_live_reopened_as_html_as_pdf_and_without_styl
     page.page.close()
 
     page = open_notebook(page.name)
-    page.saved_chat("%%turn").get_by_text("Timeline").click()
+    page.saved_chat("%%turn").get_by_text("Timeline", exact=True).click()
     expect(page.saved_chat("%%turn").get_by_role("row", name="hold")).to_be_visible()
     expect(page.cell("%%turn").get_by_text("widget").locator("visible=true")).to_have_count(0)
     assert page.violations(page.saved_chat("%%turn")) == []
