@@ -151,7 +151,7 @@ class _Comparer:
             snapshot = await _stored(self._connection, run)
             if snapshot is None:
                 return {}
-            _, calls = await read_histories(self._connection, snapshot, large_values=True)
+            _, calls = await read_histories(self._connection, snapshot, shared=True)
             self._read[run] = by_message(calls)
         return self._read[run]
 
