@@ -48,7 +48,7 @@ def python_tool(
     another worker: the variables and files are restored, and the model is told that anything else is lost.
 
     **This is no sandbox.** The code runs in a child process with your permissions. What it does outside its variables
-    and its working directory is not rolled back, and may be repeated after a crash or in a fork.
+    and its working directory is not rolled back, and may be repeated after a crash, in a try or in a fork.
 
     Args:
         values: Files from `agentbook.files`, and variables that are named like an option, such as ``{"name": "Ada"}``.
