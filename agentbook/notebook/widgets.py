@@ -847,12 +847,12 @@ def _start_again(run: Run, at: str, *, reread: bool) -> Run:
 
 
 def _tell_earlier_tries(run: Run) -> None:
-    """Refresh the cards of earlier tries that do not yet say that they are outdated."""
+    """Refresh the cards of earlier tries that do not know of this one."""
     for id_, views in list(_views.get(run.book, {}).items()):
         if first_try(id_) != first_try(run.id) or try_number(id_) >= try_number(run.id):
             continue
         tries = views.chat.chat.tries
-        if tries is None or tries.next is None or (tries.kept_later and tries.newest != run.id):
+        if tries is None or tries.next is None or try_number(tries.newest) < try_number(run.id):
             views.chat.reread_tries()
             views.live.wake()
 

@@ -173,6 +173,15 @@ def test_update_starts_one_try_from_the_cards_message_which_the_cell_then_shows(
     assert CHECKED in later.card
 
 
+def test_the_card_of_an_earlier_try_names_the_newest_after_every_edit(kernel):
+    kernel.execute(SHOP)
+    kernel.execute("%%turn shop --wait\nlamp", cellId="edited twice")
+    later = kernel.execute("%followup --wait desk", cellId="left behind")
+    for count, text in enumerate(["desk", "lamp"], 2):
+        kernel.execute(f"%%turn shop --wait\n{text}", cellId="edited twice")
+        kernel.until(lambda count=count: f"The newest is try {count}." in later.card)
+
+
 def test_a_reused_read_is_named_and_offers_update_instead_of_run_it_again(kernel):
     kernel.execute(SHOP)
     kernel.execute("%%turn shop --wait\nlamp", cellId="reused")

@@ -101,7 +101,8 @@ def test_only_the_last_tries_keep_their_variables(book, new_book, tmp_path):
 def test_an_undo_executes_only_dropped_code_again_and_keeps_its_recorded_result(book, new_book, make):
     def plan(seed):
         imports = "python:time,random=map(__import__,['time','random'])"
-        return f"{imports};table=random.Random('{seed}').randbytes({SIZE});print(time.time()) python:len(table)"
+        work = "time.sleep(0.05);print(time.time())"
+        return f"{imports};table=random.Random('{seed}').randbytes({SIZE});{work} python:len(table)"
 
     def executed(run):
         return [call.position for call in run.calls() if call.kind in ("model", "tool") and not call.is_copied]
@@ -112,6 +113,7 @@ def test_an_undo_executes_only_dropped_code_again_and_keeps_its_recorded_result(
     assert executed(tried(book, agent, plan("c"))) == []
     undone = tried(book, agent, plan("a"))
     assert executed(undone) == ["1.1"]
+    assert next(call for call in undone.calls() if call.position == "1.1").ms >= 50
     assert new_book().get(undone.id).state["table"] == table_of("a")
     assert tables(book) == 3
 
