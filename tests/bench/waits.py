@@ -6,6 +6,7 @@ The cost of a cell includes the server, the Python tool's processes, and any wor
 from __future__ import annotations
 
 import json
+import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -76,7 +77,9 @@ class Notebook:
     """A kernel, and a front end that opens every card."""
 
     def __init__(self, folder: Path) -> None:
-        self.kernel = Kernel(folder, AGENTBOOK_DURABILITY="disk", AGENTBOOK_SERVER_GRACE="60").start()
+        # The server and the Python tool are no descendants of the kernel, but they inherit this variable.
+        self._path = os.pathsep.join([os.environ["PATH"], str(folder)])
+        self.kernel = Kernel(folder, AGENTBOOK_DURABILITY="disk", AGENTBOOK_SERVER_GRACE="60", PATH=self._path).start()
         self.store = folder / "store"
 
     def restart(self) -> None:
@@ -112,14 +115,11 @@ class Notebook:
         return Cost(later - before, len(json.dumps(shown, default=str)))
 
     def _cpu_seconds(self) -> float:
-        """Return the time of the kernel, its descendants and its server, including their children that have ended."""
-        kernel = psutil.Process(self.kernel.pid)
-        processes = {kernel, *kernel.children(recursive=True)}
-        for process in psutil.process_iter(["cmdline"]):
-            if str(self.store) in " ".join(process.info["cmdline"] or ()):
-                processes.add(process)
+        """Return the time of all processes of this notebook, including their children that have ended."""
         seconds = 0.0
-        for process in processes:
+        for process in psutil.process_iter(["environ"]):
+            if (process.info["environ"] or {}).get("PATH") != self._path:
+                continue
             with suppress(psutil.NoSuchProcess, OSError):  # it has just ended, and counts for its parent
                 times = process.cpu_times()
                 seconds += _cpu_clock(process.pid) + times.children_user + times.children_system
