@@ -13,6 +13,7 @@ from base64 import b64encode
 from collections.abc import Sequence
 from functools import cache
 from html import escape
+from itertools import chain
 
 from agentbook.base.notices import NO_TYPESETTING
 from agentbook.views.palette import color_rules
@@ -78,7 +79,7 @@ def stylesheet(*more: str, of: str | None = None) -> str:
         of: the HTML to be styled; rules that it does not use are omitted. A page may hold several such subsets in any
             order, so a rule that overrides another must be more specific.
     """
-    rules = _scoped("".join(map(css, ("base", *more))), of)
+    rules = _scoped(("base", *more), of)
     if "timeline" in more:
         rules += css("timeline_narrow").strip()
     if "lists" in more:
@@ -86,16 +87,23 @@ def stylesheet(*more: str, of: str | None = None) -> str:
     return color_rules(f".{SCOPE}", None if of is None else rules) + rules
 
 
-def _scoped(rules: str, of: str | None) -> str:
+def _scoped(sheets: Sequence[str], of: str | None) -> str:
     used = None if of is None else set(_CLASS.findall(of))
     found: list[str] = []
-    for selectors, body in re.findall(r"(.+?)(\{.*\})", rules):
-        kept = selectors.split(",")
-        if used is not None:
-            kept = [selector for selector in kept if used.issuperset(_CLASS.findall(selector))]
+    for selectors, body in chain.from_iterable(map(_rules, sheets)):
+        kept = [selector for selector, classes in selectors if used is None or classes <= used]
         if kept:
-            found.append(",".join(map(_scoped_selector, kept)) + body)
+            found.append(",".join(kept) + body)
     return "".join(found)
+
+
+@cache
+def _rules(sheet: str) -> list[tuple[list[tuple[str, set[str]]], str]]:
+    """Return the rules of a sheet: their scoped selectors, each with the classes that it names, and their bodies."""
+    return [
+        ([(_scoped_selector(selector), set(_CLASS.findall(selector))) for selector in selectors.split(",")], body)
+        for selectors, body in re.findall(r"(.+?)(\{.*\})", css(sheet))
+    ]
 
 
 def _scoped_selector(selector: str) -> str:

@@ -7,6 +7,7 @@ Its type annotations are left out, because saved notebooks store that string.
 from __future__ import annotations
 
 import re
+from functools import cache
 from pathlib import Path
 
 import agentbook
@@ -18,6 +19,7 @@ _EXPORT = re.compile(r"^export (?!default\b)", re.MULTILINE)
 _JSDOC = re.compile(r"^ */\*\*(?:(?!\*/).)*\*/\n|/\*\* @type (?:(?!\*/).)*\*/ ", re.MULTILINE | re.DOTALL)
 
 
+@cache
 def module(name: str) -> str:
     """Return the source of a module such as ``timeline.js``, preceded by the modules that it imports.
 
