@@ -42,6 +42,28 @@ def test_two_holders_of_one_run_and_the_fence_refuses_what_the_first_one_writes(
     assert pair.run.check()
 
 
+def test_a_holder_that_wakes_after_its_successor_has_answered_is_fenced_without_a_write(new_book, tmp_path):
+    book = new_book(ack_wait=NEVER, heartbeat=0.2, concurrency=1)
+    started = tmp_path / "started"
+
+    @tool(replay="safe")
+    async def export() -> str:
+        if not started.exists():
+            started.touch()
+            await asyncio.Event().wait()  # so that only a heartbeat can find the successor
+        return "written"
+
+    agent = Agent("exporter", model=ScriptedModel([ToolCall("export", {}), "Done."]), tools=[export])
+    first = crashlab.holder(agent, engine=False, start="r", input="Export.", conversation=True)
+    with crashlab.TwoHolders(Run(book, "r"), first, agent) as pair:
+        wait_until(started.exists)
+        first.stall()
+        first.wait_stalled()
+        pair.take_over()
+        assert pair.run.wait() == "Done."
+        assert pair.wake() == ""
+
+
 def test_a_failpoint_strikes_in_its_block_and_nowhere_else():
     for armed in (crashlab.crash, crashlab.stall):
         assert failpoints._hook is None

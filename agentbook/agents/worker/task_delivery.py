@@ -438,6 +438,8 @@ class TaskDelivery:
         if versioned is not None:
             signal = superseded(versioned.snapshot, self._journal_request(), journaled=journaled)
             if signal is not None:
+                if isinstance(signal, Stale):
+                    await self._announce_if_overtaken()
                 grace = self._settings.grace_period if versioned.snapshot.rolling_back else 0
                 self._interrupt(signal, grace)
                 return
@@ -495,6 +497,14 @@ class TaskDelivery:
                 cancel()
 
         self._loops.user_loop.call_soon_threadsafe(on_user_loop)
+
+    async def _announce_if_overtaken(self) -> None:
+        """Announce the fence if a successor has finished this holder's turn. No write will be left to meet it."""
+        turn = self._turn
+        with contextlib.suppress(*SERVER_ERRORS):  # the holder must stop in any case
+            tail = await self._tail()
+            if turn is not None and not turn.ended and tail is not None and tail.claim != self._claim():
+                await self._announce_fenced(fenced_by(tail))
 
     async def _announce_fenced(self, fenced: Fenced) -> None:
         """Notify watchers that this holder was fenced. The journal cannot show that, since the holder cannot write."""
