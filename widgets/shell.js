@@ -7,6 +7,8 @@ const LOOK_AT_KERNEL = 1000; // milliseconds
 
 const SEARCH_PAUSE = 100; // milliseconds between the widget manager's searches for a model
 
+const WIDGET_VIEW = "application/vnd.jupyter.widget-view+json";
+
 const KEPT = 2000; // the maximum number of messages buffered for views that open later
 
 /** @type {("keydown" | "keyup" | "keypress")[]} */
@@ -23,15 +25,22 @@ export function keep(model, missed) {
   const reply = ({ type }) => type === "ping" && greet();
   model.on("msg:custom", reply);
   greet();
-  if (document.body.dataset.voila) showIfAbandoned(model);
+  if (document.body.dataset.voila || notebookOf(model)) showIfAbandoned(model);
   return () => {
     model.off("msg:custom", reply);
     forget();
   };
 }
 
-// The widget manager searches for an output's model for two seconds. If the models arrive during its last pause, it
-// gives up for good. A visitor of Voilà cannot display the widget again, so make the missing view.
+// Return the document that JupyterLab or Notebook 7 shows. Other front ends do not expose one.
+/** @param {ab.Model} model */
+function notebookOf(model) {
+  const notebook = model.widget_manager?.context?.model;
+  return notebook?.cells ? notebook : undefined;
+}
+
+// After a page has loaded, the widget manager searches for an output's model for two seconds. If the models arrive
+// during its last pause, it gives up for good. So make the missing view.
 /** @param {ab.Model} model */
 async function showIfAbandoned(model) {
   const manager = model.widget_manager;
@@ -39,11 +48,28 @@ async function showIfAbandoned(model) {
   do {
     await new Promise((resolve) => window.setTimeout(resolve, 2 * SEARCH_PAUSE));
   } while (manager.restoredStatus === false);
+  if (!manager.has_model(key)) return; // the kernel has closed it
   const inner = await manager.get_model(key);
+  if (Object.keys(inner.views).length) return;
+  const notebook = notebookOf(model);
+  if (notebook) return renderAgain(notebook, key);
   const output = document.querySelector(`.agentbook-of-${key}`)?.closest(".jp-OutputArea-child");
-  if (!output || Object.keys(inner.views).length) return;
-  const view = await manager.create_view(inner);
-  output.after(view.el);
+  output?.after((await manager.create_view(inner)).el);
+}
+
+// JupyterLab renders an output again when it is replaced, even by an equal one.
+/** @param {ab.Notebook} notebook @param {string} key */
+function renderAgain(notebook, key) {
+  for (const { outputs, index, data } of outputsOf(notebook)) {
+    if (data[WIDGET_VIEW]?.model_id === key) outputs.set(index, { output_type: "display_data", data, metadata: {} });
+  }
+}
+
+/** @param {ab.Notebook} notebook */
+function* outputsOf(notebook) {
+  for (const { outputs } of notebook.cells) {
+    for (let index = 0; index < (outputs?.length ?? 0); index += 1) yield { outputs, index, data: outputs.get(index).data };
+  }
 }
 
 // Buffer the updates of one part of a model, or else those of the model itself.
@@ -191,8 +217,8 @@ async function reconnect(model) {
 // So write the copy into the notebook whenever it lags.
 /** @param {ab.Model} model */
 function keepSaved(model) {
-  const notebook = model.widget_manager?.context?.model;
-  if (!notebook?.cells) return () => {};
+  const notebook = notebookOf(model);
+  if (!notebook) return () => {};
   const check = () => {
     const copy = savedCopy(notebook, model.get("key"));
     if (copy && copy.number < model.get("saves")) model.send({ type: "saved", place: copy.place });
@@ -214,11 +240,9 @@ function keepSaved(model) {
 /** @param {ab.Notebook} notebook @param {string} key */
 function savedCopy(notebook, key) {
   const marker = new RegExp(`^<div class="agentbook-saved agentbook-of-${key} agentbook-save-(\\d+) agentbook-place-(\\d+)`);
-  for (const { outputs } of notebook.cells) {
-    for (let index = 0; index < (outputs?.length ?? 0); index += 1) {
-      const found = marker.exec(outputs.get(index).data["text/html"]);
-      if (found) return { outputs, index, number: Number(found[1]), place: Number(found[2]) };
-    }
+  for (const { outputs, index, data } of outputsOf(notebook)) {
+    const found = marker.exec(data["text/html"]);
+    if (found) return { outputs, index, number: Number(found[1]), place: Number(found[2]) };
   }
   return undefined;
 }

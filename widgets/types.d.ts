@@ -34,6 +34,7 @@ declare namespace ab {
     kernel?: Kernel;
     context?: { model?: Notebook };
     restoredStatus?: boolean;
+    has_model(id: string): boolean;
     get_model(id: string): Promise<InnerModel>;
     create_view?(model: InnerModel): Promise<{ el: HTMLElement; remove(): void }>;
   }
@@ -55,7 +56,7 @@ declare namespace ab {
 
   interface Outputs {
     length: number;
-    get(index: number): { data: Record<string, string> };
+    get(index: number): { data: { "text/html"?: string; "application/vnd.jupyter.widget-view+json"?: { model_id: string } } };
     set(index: number, output: object): void;
   }
 

@@ -40,6 +40,21 @@ from agentbook.notebook.widget_assets import _shared
 for assets in _shared.values():
     assets.comm.publish_msg("comm_close")
 """
+# After a reload, the models arrive during the last pause of the manager's search for them, as on a busy machine.
+LATE_MODELS = """{
+  const later = window.setTimeout;
+  window.setTimeout = (wake, ...rest) => {
+    if (!new Error().stack.includes("get_model")) return later(wake, ...rest);
+    const wakeTooLate = () => {
+      if (!document.querySelector("style[id$=CardWidget]")) return later(wakeTooLate, 10);
+      const now = Date.now;
+      Date.now = () => now() + 2000;
+      later(() => (Date.now = now));
+      return wake();
+    };
+    return wakeTooLate();
+  };
+}"""
 BLOCKED = """
 import os, pathlib, time
 display(book.start(billing, "Blocked"))
@@ -102,7 +117,9 @@ def test_cards_are_live_without_the_first_one_and_after_a_reload_and_close_all(l
     page.command("notebook:delete-cell")
     page.await_kernel()
     page.save()
-    page.page.reload()
+    page.page.add_init_script(LATE_MODELS)
+    with page.page.expect_console_message(lambda message: "widget model not found" in message.text):
+        page.page.reload()
     expect_live(page, "Request 1")
     page.run_cell("Request 2")
     expect_live(page, "Request 2")
