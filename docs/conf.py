@@ -15,7 +15,7 @@ project = html_title = "agentbook"
 release = agentbook.__version__
 
 root_doc = "docs/index"
-include_patterns = ["docs/**", "notebooks/**.ipynb", "tests/*/README.md", "C*.md", "SECURITY.md"]
+include_patterns = ["docs/**", "notebooks/**.ipynb", "tests/*/README.md", "README.md", "C*.md", "SECURITY.md"]
 exclude_patterns = [".*", "**/.*", "**/node_modules", "build", "venv"]
 
 extensions = [
@@ -31,6 +31,7 @@ extensions = [
 
 smartquotes = False  # it would turn --all into a dash
 myst_heading_anchors = 4
+myst_enable_extensions = ["html_image"]  # the README sets the width of its pictures
 nb_execution_mode = "off"  # the notebooks are committed with their outputs
 nb_merge_streams = True
 suppress_warnings = [

@@ -23,7 +23,7 @@ class Totals:
     Attributes:
         turns: the run's own turns, which its positions and its limit count. A sub-agent works within one of them.
         requests: the model calls.
-        tokens: those of the replies that were paid for. None if no model reported any, and likewise `cost`.
+        tokens: those of the replies that were billed. None if no model reported any, and likewise `cost`.
         seconds: the time during which any process worked. Waits and the gap after a crash are left out.
     """
 

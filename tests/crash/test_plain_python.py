@@ -27,7 +27,7 @@ PLACES = {
 """Where a process dies, and at the how-many-eth time at the latest."""
 
 REPEATED_AFTER_WAIT = "has already run with equal arguments, before a sleep or a question"
-"""A program that retries a block with a finished unsafe step and a wait is refused (guarantee 2), and stays halted."""
+"""A program that retries a block with a finished unsafe step and a wait is refused, and stays halted."""
 
 
 def expected(program):

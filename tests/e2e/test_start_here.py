@@ -98,12 +98,15 @@ def test_after_run_all_each_experiment_is_live_and_has_its_own_bank(open_noteboo
     page.shut_down()
 
 
-def test_the_readmes_agent_is_run_steered_crashed_and_graphed(lab, open_notebook, shoot):
+def test_the_readmes_agent_is_run_steered_crashed_graphed_and_fenced(lab, open_notebook, shoot):
     readme = (ROOT / "README.md").read_text("utf-8")
     lab.write("Untitled.ipynb", re.findall(r"```ipython\n(.*?)```", readme, re.DOTALL))
     page = open_notebook("Untitled.ipynb")
     page.run_all()
     page.await_all()
+    expect(page.cell("%crash wake")).to_contain_text("woke up")
+    expect(page.cell("%crash wake")).to_contain_text("run frozen has a newer claim")
+    shoot(page.cell("%crash wake"), "readme-fenced")
     steered = page.chat("--steer")
     button(steered, "Continue").wait_for()
     say(steered, "only half")
@@ -127,7 +130,7 @@ def test_the_readmes_agent_is_run_steered_crashed_and_graphed(lab, open_notebook
     expect(page.cell("inside_tool")).to_contain_text("already started")
     page.await_all()
     payments = (lab.notebooks / "bank.txt").read_text().splitlines()
-    assert sorted(payments) == ["order 42: $30", "order 42: $60", "order 42: $60"]
+    assert sorted(payments) == ["order 42: $30", *["order 42: $60"] * 3]
     page.shut_down()
 
 

@@ -7,12 +7,12 @@ from lint.check_links import LINK, found, headings
 
 PAGE = "docs/concepts/guarantees.md"
 RULE = re.compile(r"<!-- rule: (\S+) -->")
+EXECUTED = re.compile("#> |```ipython")
 MARKER = re.compile(r"^ *@pytest\.mark\.rule\(([^)]*)\)", re.MULTILINE)
 
 
 def guarantees():
-    section = texts()[PAGE].partition("\n## Guarantees\n")[2].partition("\n## ")[0]
-    items = re.split(r"\n\d+\. ", section)[1:]
+    items = [section.partition("\n## ")[0] for section in re.split(r"\n### \d+\. ", texts()[PAGE])[1:]]
     assert items
     return items
 
@@ -31,8 +31,9 @@ def test_every_guarantee_names_a_rule():
     assert [guarantee for guarantee in guarantees() if not RULE.search(guarantee)] == []
 
 
-def test_every_guarantee_links_to_an_example_with_output():
-    assert [guarantee for guarantee in guarantees() if "#> " not in linked_section(guarantee)] == []
+def test_every_guarantee_has_an_example_and_links_to_one_that_is_executed():
+    assert [guarantee for guarantee in guarantees() if "\nFor example, " not in guarantee] == []
+    assert [guarantee for guarantee in guarantees() if not EXECUTED.search(linked_section(guarantee))] == []
 
 
 def test_every_rule_that_a_page_names_has_a_test():

@@ -378,7 +378,7 @@ class Writer:
             self.parent.fold.checked_children.discard(self.place.run)
 
     async def confirm_held(self) -> None:
-        """Check that no newer claim holds the journal, so that a fenced holder does not pay for a model call.
+        """Check that no newer claim holds the journal, so that a fenced holder sends no model request.
 
         The read is skipped if the leader has just confirmed a write. Raises as `confirm_tail` does.
         """

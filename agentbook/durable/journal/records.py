@@ -349,7 +349,7 @@ class FailedRequest(WithRequest, frozen=True):
         retry_after: the delay in seconds that the provider requested.
         again: when the request will be retried, or None.
         raised: the serialized exception, if the code took another path because of it. Replay raises it again.
-        response: a truncated reply, if any. It was paid for, so its usage counts.
+        response: a truncated reply, if any. It was billed, so its usage counts.
         stopped: True if the user stopped the answer or cancelled the run while the request was in flight.
         name: with `role`, the step of a stopped request, if it is one. `position` then has no meaning.
     """

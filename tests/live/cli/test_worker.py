@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 from support.deadlines import DEADLINE, NEVER
-from support.documented_code import blocks
 from support.processes import wait_until
 from support.tiers import slow
 
@@ -251,10 +250,11 @@ def test_loading_a_missing_source_names_it(monkeypatch, source, said):
         load_source(source)
 
 
-def test_a_worker_serves_the_example_of_the_readme_and_starts_no_run_of_its_own(book, folder, provider):
-    (folder / "billing.py").write_text(blocks("README.md", "python")[0].code)
-    with a_worker(book, folder, "billing.py") as worker:
-        assert "serves billing on" in worker.stdout.readline()
+def test_a_worker_serves_a_script_and_skips_its_main_block(book, folder):
+    main = 'if __name__ == "__main__":\n    import agentbook\n    agentbook.open().start(count, 1)\n'
+    (folder / "script.py").write_text(f"{SOURCE}\n{main}")
+    with a_worker(book, folder, "script.py") as worker:
+        assert "serves clerk" in worker.stdout.readline()
     assert book.runs() == []
 
 
