@@ -90,7 +90,7 @@ def test_no_link_is_broken(site, pages):
     ("page", "words"),
     [
         ("steering", "read at turn 2"),
-        ("edit-loop", "Group before you compare.</ins>"),
+        ("notebooks", "Be brief.</ins>"),
         ("human-in-the-loop", "May pay(cents=25000) run?"),  # a later block approves the call
     ],
 )
