@@ -123,7 +123,7 @@ def for_execution(
         reads = reads_line(checked, is_recorded=True)
         return replace(frame, lead="", news=words.RECORDED_RESULT, recorded=last, tries=tries, reads=reads, left_out="")
     if found == "finished" and frame.ended is not None and frame.ended <= at:
-        news = f"{words.RECORDED_RESULT} Nothing was executed or paid for again."
+        news = f"{words.RECORDED_RESULT} Nothing was executed again."
         return replace(frame, lead="", news=news, recorded=frame.ended, tries=tries, left_out="")
     if found == "taken_up" and not (frame.eventful or frame.has_halted):
         return replace(frame, lead="Resumed.", news="This run was started earlier. Completed calls are not repeated.")
