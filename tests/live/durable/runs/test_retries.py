@@ -57,7 +57,7 @@ def test_new_attempt_reruns_safe_calls_but_no_unsafe_call(book):
 def jumped():
     """Return a function for the seconds by which the machine's clock has jumped forward. Open the book afterwards.
 
-    A jump ends waits early (concepts/time.md), and the clock of a virtual machine jumps whenever its host corrects it.
+    A jump ends waits early (concepts/runs.md, Time), and a virtual machine's clock jumps whenever its host corrects it.
     """
     offset = time.time() - time.monotonic()
     return lambda: max(0, time.time() - time.monotonic() - offset)
