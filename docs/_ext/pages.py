@@ -1,4 +1,4 @@
-"""Sphinx hooks for the written pages: notebook outputs, search keywords, links to the API, and ``llms.txt``."""
+"""Sphinx hooks for the written pages: notebook outputs, the search, links to the API, and ``llms.txt``."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from sphinx.application import Sphinx
 import agentbook
 
 WIDGET = "application/vnd.jupyter.widget-view+json"
+NOT_SEARCHED = ("docs/internals/", "tests/")
 
 
 def prepare_notebook(app: Sphinx, docname: str, source: list[str]) -> None:
@@ -31,6 +32,12 @@ def index_keywords(app: Sphinx, doctree: nodes.document) -> None:
     if keywords := app.env.metadata[app.env.docname].get("keywords"):
         entries = [("single", keyword.strip(), "", "main", None) for keyword in keywords.split(",")]
         doctree.append(addnodes.index(entries=entries))
+
+
+def exclude_from_search(app: Sphinx, doctree: nodes.document) -> None:
+    """Keep the internals and the test reports out of the search, where they would crowd out the guides."""
+    if app.env.docname.startswith(NOT_SEARCHED):
+        app.env.metadata[app.env.docname]["no-search"] = ""
 
 
 def link_public_classes(app: Sphinx, doctree: nodes.document) -> None:
@@ -78,6 +85,7 @@ def write_llms_txt(app: Sphinx, error: Exception | None) -> None:
 def setup(app: Sphinx) -> dict[str, bool]:
     app.connect("source-read", prepare_notebook)
     app.connect("doctree-read", index_keywords, priority=600)  # after the front matter is collected
+    app.connect("doctree-read", exclude_from_search)
     app.connect("doctree-read", link_public_classes)
     app.connect("build-finished", write_llms_txt)
     return {"parallel_read_safe": True}

@@ -121,6 +121,21 @@ def test_llms_txt_links_to_every_guide(site):
     assert {guide for guide in guides - set(links) if not guide.endswith("/index.md")} == set()
 
 
+def search_index(site):
+    return json.loads((site / "searchindex.js").read_text("utf-8").removeprefix("Search.setIndex(").removesuffix(")"))
+
+
+def test_the_search_finds_neither_the_internals_nor_the_test_reports(site):
+    index = search_index(site)
+    numbers = set()
+    for entry in [*index["terms"].values(), *index["titleterms"].values()]:
+        numbers.update(entry if isinstance(entry, list) else [entry])
+    found = {index["docnames"][number] for number in numbers}
+    assert "docs/concepts/replay" in found
+    assert {"docs/internals/journal", "tests/crash/README"} <= set(index["docnames"])
+    assert {name for name in found if name.startswith(("docs/internals/", "tests/"))} == set()
+
+
 @pytest.mark.parametrize(
     ("term", "page"),
     [
@@ -137,7 +152,7 @@ def test_llms_txt_links_to_every_guide(site):
 )
 def test_the_search_ranks_the_page_for_a_term_first(site, term, page):
     """Sphinx gives its highest score to a main index entry that equals the query."""
-    index = json.loads((site / "searchindex.js").read_text("utf-8").removeprefix("Search.setIndex(").removesuffix(")"))
+    index = search_index(site)
     assert [index["docnames"][number] for number, _, is_main in index["indexentries"][term] if is_main] == [
         f"docs/{page}"
     ]
