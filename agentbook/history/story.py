@@ -1,6 +1,6 @@
 """The story of a run and its sub-agents: the one order in which `Run.calls` and all views tell what happened.
 
-The rules are in internals/story.md. All runs share one stream, so `seq` orders the records of the whole tree.
+All runs share one stream, so `seq` orders the records of the whole tree (internals/notebook.md, The story of a run).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`run.calls()`, the chat, the timeline and the graph tell one story (internals/story.md)."""
+"""`run.calls()`, the chat, the timeline and the graph tell one story (internals/notebook.md, The story of a run)."""
 
 from __future__ import annotations
 
