@@ -1,7 +1,7 @@
 """Helpers for testing your agents: replay tests, and pytest fixtures with a real server and audited journals.
 
 Add ``pytest_plugins = ["agentbook.testing"]`` to your ``conftest.py``. To run a folder of notebooks without API keys,
-use ``pytest -p agentbook.testing --agentbook --nbval FOLDER`` (docs/how-to/notebooks-in-ci.md).
+use ``pytest -p agentbook.testing --agentbook --nbval FOLDER`` (docs/how-to/test.md).
 """
 
 from __future__ import annotations

@@ -145,9 +145,9 @@ def test_the_search_finds_neither_the_internals_nor_the_test_reports(site):
         ("human in the loop", "how-to/human-in-the-loop"),
         ("retry", "how-to/retries"),
         ("timeout", "how-to/retries"),
-        ("compensation", "how-to/sagas"),
+        ("compensation", "how-to/workflows"),
         ("deploy", "operations/deploy"),
-        ("streaming", "how-to/web-server"),
+        ("streaming", "how-to/serve"),
     ],
 )
 def test_the_search_ranks_the_page_for_a_term_first(site, term, page):

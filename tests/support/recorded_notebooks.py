@@ -17,7 +17,7 @@ from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded
 from support.deadlines import DEADLINE
 
-GUIDE = Path(__file__).parents[2] / "docs/how-to/notebooks-in-ci.md"
+GUIDE = Path(__file__).parents[2] / "docs/how-to/test.md"
 
 FIRST_CELL = "%load_ext agentbook\n%agentbook record billing.jsonl --tools refund"
 

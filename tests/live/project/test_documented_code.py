@@ -138,7 +138,8 @@ def test_the_documented_agent_loop_resumes_after_a_kill_and_reads_a_follow_up(bo
         return {"answer": " ".join(each.get("user") or each["result"] for each in history[4:] if "answer" not in each)}
 
     names = {"__name__": "__main__"}
-    exec(blocks("docs/how-to/custom-agent-loop.md", "python")[0].code.partition("with agentbook.open()")[0], names)
+    [loop] = blocks("docs/how-to/workflows.md", "python", section="Write your own agent loop")
+    exec(loop.code.partition("print(book.start(")[0], names)
     names.update(call_model=call_model, run_tool=lambda call: note(call.name))
     assistant = names["assistant"]
     with crashlab.holder(assistant, start="r", input="Hi.", fault="inside_tool:refund") as process:
