@@ -435,7 +435,7 @@ def shop(name, book, tmp_path, monkeypatch):
 
 def test_every_section_of_the_page_is_executed():
     executed = {section for library in LIBRARIES.values() for section in library.sections}
-    assert set(re.findall(r"(?m)^## (.*)", text(PAGE))) == {*executed, "Talk to the agent"}
+    assert set(re.findall(r"(?m)^## (.*)", text(PAGE))) == {*executed, "Talk to the agent", "History", "Steers"}
 
 
 def test_the_page_prints_what_it_says(shop):

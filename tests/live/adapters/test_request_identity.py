@@ -19,7 +19,7 @@ from support.tiers import slow
 from agentbook import FunctionAgent, journaled, journaled_tools
 from agentbook.adapters.any_library.routes import IGNORED_FIELDS
 
-REFERENCE = Path(__file__).parents[3] / "docs/reference/journaled-requests.md"
+REFERENCE = Path(__file__).parents[3] / "docs/reference/libraries.md"
 HI = [{"role": "user", "content": "Hi."}]
 
 

@@ -454,7 +454,7 @@ def test_the_cells_of_the_guide_run_and_a_new_kernel_pays_nothing_again(settings
     for _ in range(2):
         kernel = Kernel(tmp_path, **variables, **following_the_guide.environment).start()
         try:
-            for block in blocks("docs/how-to/harness.md", "ipython"):
+            for block in blocks("docs/how-to/pydantic-ai.md", "ipython"):
                 cell = kernel.execute(block.code)
                 assert cell.errors == []
                 assert "UsageError" not in cell.text

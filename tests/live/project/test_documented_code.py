@@ -38,12 +38,11 @@ DOCUMENTS = [path.relative_to(ROOT) for path in (ROOT / "docs").rglob("*.md")]
 PAGES = ["README.md", *sorted(path.as_posix() for path in DOCUMENTS if "node_modules" not in path.parts)]
 USER_PAGES = [page for page in PAGES if not page.startswith(("docs/contributing/", "docs/internals/"))]
 PYDANTIC_AI = "docs/how-to/pydantic-ai.md"
-HARNESS = "docs/how-to/harness.md"
-"""`tests/live/adapters/with_harness.py` runs its cells."""
+"""Its `ipython` blocks need the harness, so `tests/live/adapters/with_harness.py` runs them."""
 LIBRARY_CONVERSATIONS = "docs/how-to/library-conversations.md"
 """`tests/crash/library_conversations.py` runs each of its sections, in the environment of that library."""
-NOT_INSTALLED = ["docs/how-to/frameworks.md"]
-"""`make soak NAME=libraries` installs their libraries, and runs these pages."""
+ANY_LIBRARY = "docs/how-to/any-library.md"
+"""It skips the blocks that need another library. `make soak NAME=libraries` installs those, and runs every block."""
 CONVERSATION = (Answer(calls=(Call("refund", {"order": 42}),)), Answer("Order 42 is refunded."), Answer("On Monday."))
 
 
@@ -87,12 +86,7 @@ def main(new_book, settings, provider, tmp_path, monkeypatch):
 
 @pytest.mark.rule("documented-code-runs")
 @pytest.mark.parametrize(
-    "page",
-    [
-        page
-        for page in PAGES
-        if blocks(page, "python") and page not in (PYDANTIC_AI, LIBRARY_CONVERSATIONS, *NOT_INSTALLED)
-    ],
+    "page", [page for page in PAGES if blocks(page, "python") and page not in (PYDANTIC_AI, LIBRARY_CONVERSATIONS)]
 )
 def test_the_python_of_a_page_prints_what_the_page_says(page, main, new_book, capsys):
     execute(page, main, capsys)
@@ -102,9 +96,8 @@ def test_the_python_of_a_page_prints_what_the_page_says(page, main, new_book, ca
 
 
 @pytest.mark.skipif(not os.environ.get("AGENTBOOK_LIBRARIES"), reason="runs in `make soak NAME=libraries`")
-@pytest.mark.parametrize("page", NOT_INSTALLED)
-def test_the_page_of_another_library_prints_what_it_says_and_a_replay_sends_nothing(page, settings, provider, tmp_path):
-    code = "\n".join(block.code for block in blocks(page, "python"))
+def test_the_page_of_other_libraries_prints_what_it_says_and_a_replay_sends_nothing(settings, provider, tmp_path):
+    code = "\n".join(block.code for block in blocks(ANY_LIBRARY, "python"))
     variables = {name: value for name, value in environment(settings).items() if name not in provider.environment}
     variables |= provider.real_hosts
     for is_replay in (False, True):
@@ -151,7 +144,7 @@ def test_the_documented_agent_loop_resumes_after_a_kill_and_reads_a_follow_up(bo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", [page for page in PAGES if has_untested_cells(page) and page != HARNESS])
+@pytest.mark.parametrize("page", [page for page in PAGES if has_untested_cells(page) and page != PYDANTIC_AI])
 def test_the_cells_of_a_page_run_in_a_kernel(page, settings, tmp_path):
     for name in ("penguins.csv", "analyst.jsonl"):  # the README's reader is in the folder of `agentbook lab`
         shutil.copy(ROOT / "notebooks" / name, tmp_path)
