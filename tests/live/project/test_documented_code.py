@@ -115,7 +115,7 @@ def test_the_pydantic_ai_agent_answers_in_a_script_a_book_and_a_web_service(sett
     command = [sys.executable, "-c", "\n".join([*(example.code for example in examples), client])]
     provider.say(*CONVERSATION)
     printed = subprocess.check_output(command, cwd=tmp_path, env=environment(settings), text=True)
-    assert printed == "Order 42 is refunded.\n" * 2 + "[42]\n" * 2 + "Order 42 is refunded.\n"
+    assert printed == "Order 42 is refunded.\n" + "[42]\n" * 2 + "Order 42 is refunded.\n" * 2
     assert provider.replies() == [0, 1] * 3  # the service uses the script's run id
 
 
