@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import os
 import re
@@ -15,6 +16,7 @@ _ANY_RUN = re.compile(r"[A-Za-z0-9_~-]{1,512}\Z")
 _TYPE = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 _ROW_RESTART = re.compile(r"\A([\w-]+-[0-9a-f]{20})--again(\d+)(?=[.~]|--try|\Z)")
 _LATER_TRY = re.compile(r"(.+)--try([2-9]|[1-9]\d{1,8})")
+_VERSION = re.compile(r"[A-Za-z0-9.+!]{1,64}")
 
 FORMAT_VERSION = 10
 """The storage format version of books, messages, backups and exported runs."""
@@ -44,10 +46,26 @@ BOOK_PREFIX = r"[0-9a-f]{16}\."
 """Matches the book id that `outside_key` prepends to a key."""
 
 
-def other_format(what: str, found: object, advice: str = "") -> FormatVersion:
+@functools.cache
+def this_version() -> str:
+    """Return the version of agentbook, which books, backups, exports and recordings store as their writer."""
+    from importlib.metadata import version
+
+    return version("agentbook")
+
+
+def other_format(what: str, found: object, writer: object = None, *, readable: int = FORMAT_VERSION) -> FormatVersion:
+    """Return the refusal of data in the format `found`. `writer` is what the data names as its writer, if anything."""
+    if isinstance(writer, str) and _VERSION.fullmatch(writer):
+        advice = f"It was written by agentbook {writer}. Install that version to read it."
+    elif isinstance(found, int) and found > readable:
+        advice = "It was written by a newer agentbook. Upgrade agentbook to read it."
+    else:
+        advice = "It was written before agentbook stored its version with its data. Use the code that wrote it."
+    stored = "no format version" if found is None else f"format version {found!r}"
     return FormatVersion(
-        f"{what} has format version {found}, but this agentbook reads only version {FORMAT_VERSION}. "
-        f"Use the version of agentbook that wrote it{advice}. Nothing was changed."
+        f"{what} has {stored}, but agentbook {this_version()} reads only version {readable}. {advice} "
+        "Nothing was changed."
     )
 
 

@@ -19,7 +19,7 @@ from agentbook import views
 from agentbook.base import codec
 from agentbook.base.errors import ConfigError, JournalError, MissingExtra, RunNotFound
 from agentbook.base.file_writing import FileKind
-from agentbook.base.ids import FORMAT_VERSION, check_any_run_id, other_format
+from agentbook.base.ids import FORMAT_VERSION, check_any_run_id, other_format, this_version
 from agentbook.base.state.values import Objects, StoredValue, Values, parts_of
 from agentbook.book.reading.live_display import LiveDisplay
 from agentbook.book.reading.outcome import RunInfo, info_of
@@ -139,7 +139,8 @@ async def exported(connection: Connection, run: str) -> bytes:
 def _as_lines(tree: Iterable[Whole]) -> bytes:
     lines: list[object] = []
     for snapshot, records, blobs in tree:
-        lines.append({"agentbook": FORMAT_VERSION, "run": snapshot.run, "snapshot": snapshot.model_dump(mode="json")})
+        header = {"agentbook": FORMAT_VERSION, "run": snapshot.run, "writer": this_version()}
+        lines.append(header | {"snapshot": snapshot.model_dump(mode="json")})
         lines += [{"blob": digest, "data": base64.b64encode(data).decode()} for digest, data in blobs.items()]
         lines += [{"seq": record.seq, "record": from_json(record.encode())} for record in records]
     return b"".join(to_json(line) + b"\n" for line in lines)
@@ -439,7 +440,7 @@ def load(path: str | Path) -> LoadedRun:
         if "agentbook" not in line and not runs:
             break
         if line.get("agentbook", FORMAT_VERSION) != FORMAT_VERSION:
-            raise other_format(str(path), repr(line["agentbook"]))
+            raise other_format(str(path), line["agentbook"], line.get("writer"))
         try:
             _add_line(runs, line)
         except (ConfigError, ValueError) as error:

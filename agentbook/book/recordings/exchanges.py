@@ -17,9 +17,9 @@ from pydantic import JsonValue, ValidationError
 from pydantic_core import from_json, to_json
 
 from agentbook.base import codec, system
-from agentbook.base.errors import AgentbookError, FormatVersion, JournalError
+from agentbook.base.errors import AgentbookError, JournalError
 from agentbook.base.file_writing import FileKind, append_line, check_target, user_file
-from agentbook.base.ids import root_of
+from agentbook.base.ids import other_format, root_of, this_version
 from agentbook.book import LoadedRun, Run
 from agentbook.book.run import as_loaded
 from agentbook.durable.journal.error_locations import warn
@@ -121,7 +121,7 @@ class RecordingFile:
     def _rewrite(self) -> None:
         lines = [_line(self._exchanges, at) for at in range(len(self._exchanges))]
         with user_file(self._path, RECORDING) as file:
-            file.writelines([to_json({_HEADER: VERSION}) + b"\n", *lines])
+            file.writelines([to_json({_HEADER: VERSION, "writer": this_version()}) + b"\n", *lines])
 
     @contextmanager
     def _current(self) -> Generator[None]:
@@ -149,9 +149,7 @@ def read(path: Path) -> list[AnyExchange]:
             line = cast("Json", from_json(text))
             if number == 1:
                 if line[_HEADER] != VERSION:
-                    raise FormatVersion(
-                        f"{path} has format version {line[_HEADER]!r}, but this agentbook reads version {VERSION}."
-                    )
+                    raise other_format(str(path), line[_HEADER], line.get("writer"), readable=VERSION)
                 continue
             found.append(_block_exchange(line, found) if "outcome" in line else _exchange(line, found))
         except (ValueError, KeyError, TypeError, IndexError, AttributeError, ValidationError):

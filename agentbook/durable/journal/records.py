@@ -992,7 +992,7 @@ def _read(data: bytes, seq: int) -> Record:
     if "v" not in fields:
         raise JournalError(f"Record {seq} is not a journal record: it has no version.")
     if fields["v"] != FORMAT_VERSION:
-        raise other_format(f"record {seq}", repr(fields["v"]))
+        raise other_format(f"record {seq}", fields["v"])
     if fields.get("kind") not in RECORD_KINDS:
         raise FormatVersion(f"Record {seq} has the unknown kind {fields.get('kind')!r}. Upgrade agentbook.")
     missing = sorted(_ENVELOPE - fields.keys())

@@ -27,7 +27,7 @@ from agentbook.base import codec
 from agentbook.base.errors import JournalError, ServerError, UsageError
 from agentbook.base.failpoints import failpoint
 from agentbook.base.file_writing import FileKind, user_file
-from agentbook.base.ids import FORMAT_VERSION, SEAL_OBJECT, other_format, root_of
+from agentbook.base.ids import FORMAT_VERSION, SEAL_OBJECT, other_format, root_of, this_version
 from agentbook.durable.journal import effect_ledger
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.inputs import StoredInput
@@ -84,7 +84,14 @@ class _Tree(_Part):
     inputs: dict[str, _Entry] = {}
 
 
-class Contents(_Part):
+class _Header(_Part):
+    """The fields that a backup of any format has. `writer` is the version of agentbook that made it."""
+
+    v: int = FORMAT_VERSION
+    writer: str | None = None
+
+
+class Contents(_Header):
     """The contents of a backup, other than the stream snapshots.
 
     Attributes:
@@ -92,7 +99,6 @@ class Contents(_Part):
         states: the server-reported state of each stream that has a snapshot.
     """
 
-    v: int = FORMAT_VERSION
     made: str
     place: str
     namespace: str | None
@@ -139,6 +145,7 @@ async def _write(connection: Connection, file: IO[bytes], place: str) -> Content
                 tree.upto = end  # only the ledger still knows what it has done
         dead = [_Entry.of(stored) async for stored in connection.read(DEAD, connection.names.dead("*"))]
         contents = Contents(
+            writer=this_version(),
             made=made,
             place=place,
             namespace=connection.names.namespace,
@@ -210,9 +217,11 @@ def contents_of(file: Path) -> Contents:
             damaged = archive.testzip()
             if damaged is not None:
                 raise BadZipFile(damaged)
-            contents = Contents.model_validate_json(archive.read(_CONTENTS))
-            if contents.v != FORMAT_VERSION:
-                raise other_format(f"the backup {file}", contents.v)
+            data = archive.read(_CONTENTS)
+            header = _Header.model_validate_json(data)
+            if header.v != FORMAT_VERSION:
+                raise other_format(f"the backup {file}", header.v, header.writer)
+            contents = Contents.model_validate_json(data)
             if not _is_a_book(contents) or contents.states.keys() - archive.namelist():
                 raise BadZipFile(_CONTENTS)
             return contents
@@ -220,7 +229,7 @@ def contents_of(file: Path) -> Contents:
         raise UsageError(f"Cannot read {file}: {error.strerror}") from error
     except (BadZipFile, zlib_error, KeyError, ValueError) as error:
         raise UsageError(
-            f"{file} is damaged, or was not made by this version of `agentbook server backup`. Nothing was changed."
+            f"{file} is damaged, or was not made by `agentbook server backup`. Nothing was changed."
         ) from error
 
 
@@ -257,7 +266,7 @@ async def upload_streams(connection: Connection, file: Path, contents: Contents)
         for base, state in contents.states.items():
             config = streams.configuration(connection, base)
             if base == JOURNAL:
-                config |= {"deny_delete": False, "metadata": streams.FORMAT_NOTE | {RESTORING: "yes"}}
+                config |= {"deny_delete": False, "metadata": streams.format_note() | {RESTORING: "yes"}}
             with archive.open(base) as member:
                 await stream_backups.upload(connection, config, state, member)
 

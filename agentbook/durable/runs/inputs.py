@@ -163,7 +163,7 @@ class StoredInput(BaseModel):
         if "v" not in fields:
             raise JournalError(f"Message {seq} is not an input: it has no version.")
         if fields["v"] != FORMAT_VERSION:
-            raise other_format(f"input {seq}", repr(fields["v"]))
+            raise other_format(f"input {seq}", fields["v"])
         try:
             return cls.model_validate({**fields, "seq": seq}, strict=True)
         except ValidationError as error:

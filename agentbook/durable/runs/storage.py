@@ -226,7 +226,7 @@ def decode_snapshot(data: bytes, run: str) -> RunSnapshot:
             f"The snapshot of run {run} cannot be read. Upgrade agentbook if a newer version wrote it, or restore a "
             "backup."
         ) from error
-    raise other_format(f"run {run}", repr(fields.get("v")))
+    raise other_format(f"run {run}", fields.get("v"))
 
 
 async def save(connection: Connection, snapshot: RunSnapshot, expect: int, *, quiet: bool = False) -> Versioned | None:

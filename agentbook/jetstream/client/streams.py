@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import Protocol, cast
 
 from agentbook.base.errors import ConfigError, ServerError
-from agentbook.base.ids import FORMAT_VERSION, other_format, text_token
+from agentbook.base.ids import FORMAT_VERSION, other_format, text_token, this_version
 from agentbook.base.notices import notify
 from agentbook.base.settings import Settings
 from agentbook.jetstream.client.refusals import (
@@ -58,8 +58,7 @@ REPLICAS = 3
 """The default number of replicas: the fewest that survive the loss of a server."""
 
 _FORMAT = "agentbook.format"
-FORMAT_NOTE = {_FORMAT: str(FORMAT_VERSION)}
-"""The metadata entry for the storage format version."""
+_WRITER = "agentbook.writer"
 
 REPLACE = {"Nats-Rollup": "sub"}
 """The header of a message that deletes the earlier ones on its subject, also from the server's files."""
@@ -267,19 +266,27 @@ async def provision(connection: StreamClient) -> None:
         if outcome is not None:
             raise outcome
     if journal is not None and _FORMAT not in _notes_in(cast("Json", journal["config"])):
-        await note(connection, FORMAT_NOTE)  # an operator created the streams, and they are still empty
+        await note(connection, format_note())  # an operator created the streams, and they are still empty
+
+
+def format_note() -> dict[str, str]:
+    """Return the metadata of a new or restored book: its format, and the version of agentbook that gave it that format.
+
+    Opening a book does not update the version, because every version that can open it writes the same format.
+    """
+    return {_FORMAT: str(FORMAT_VERSION), _WRITER: this_version()}
 
 
 async def check_format(connection: StreamClient, journal: Json) -> None:
     """Raise `FormatVersion` if the book uses another storage format. `journal` is the journal stream's info."""
-    found = _notes_in(cast("Json", journal["config"])).get(_FORMAT)
+    metadata = _notes_in(cast("Json", journal["config"]))
+    found = metadata.get(_FORMAT)
     if found is None:
         infos = (journal, await _info(connection, RUNS))
         if any(info is not None and cast("Json", info["state"])["messages"] for info in infos):
-            found = "2 or earlier"
-    if found not in (None, FORMAT_NOTE[_FORMAT]):
-        advice = ", or start a new book in another folder (dir=…) or namespace (AGENTBOOK_NAMESPACE)"
-        raise other_format("this book", found, advice)
+            raise other_format("this book", None)
+    elif found != str(FORMAT_VERSION):
+        raise other_format("this book", int(found) if found.isdecimal() else found, metadata.get(_WRITER))
 
 
 def configuration(connection: StreamClient, base: str) -> Json:
@@ -293,7 +300,7 @@ def configuration(connection: StreamClient, base: str) -> Json:
         "storage": "file",
         "compression": "s2" if is_compressed else "none",
         "num_replicas": connection.settings.replicas or 1,
-        "metadata": FORMAT_NOTE if base == JOURNAL else {},
+        "metadata": format_note() if base == JOURNAL else {},
         **_properties(connection.names, base),
     }
 

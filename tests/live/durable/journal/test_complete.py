@@ -208,7 +208,7 @@ DAMAGES = {
     "another version": (
         lambda lines: [lines[0].replace(b'"agentbook":10', b'"agentbook":4'), *lines[1:]],
         FormatVersion,
-        "version 4, .* Use the version of agentbook that wrote it",
+        f"version 4, .* written by agentbook {agentbook.__version__}. Install that version",
     ),
     "another line": (lambda lines: [*lines, b'{"x":1}\n'], JournalError, "neither"),
     "no object": (lambda lines: [*lines, b"[1]\n"], JournalError, "not a JSON object"),

@@ -1,4 +1,4 @@
-"""A book or a backup of another format is refused, and nothing in it is changed."""
+"""Data of another format is refused with the version of agentbook that wrote it, and nothing in it is changed."""
 
 import json
 from zipfile import ZipFile
@@ -9,10 +9,12 @@ from typer.testing import CliRunner
 import agentbook
 from agentbook import workflow
 from agentbook.base.errors import FormatVersion
+from agentbook.book.recordings import exchanges
 from agentbook.cli.app import app
 from agentbook.durable.runs import backups
 from agentbook.jetstream.client.connection import connect
-from agentbook.jetstream.client.streams import DEAD, FORMAT_NOTE, JOURNAL, RUNS, ensure, exists, notes
+from agentbook.jetstream.client.streams import DEAD, JOURNAL, RUNS, ensure, exists, format_note, notes
+from agentbook.models.model import BlockCall
 
 pytestmark = [pytest.mark.anyio]
 
@@ -29,7 +31,13 @@ async def set_metadata(connection, metadata):
 
 @pytest.mark.parametrize("stream", [JOURNAL, RUNS])
 @pytest.mark.parametrize(
-    ("metadata", "found"), [({}, "2 or earlier"), ({"agentbook.format": "3"}, "3"), ({"agentbook.format": "99"}, "99")]
+    ("metadata", "found"),
+    [
+        ({}, "no format version, .* before agentbook stored its version"),
+        ({"agentbook.format": "3"}, "format version 3, .* before agentbook stored its version"),
+        ({"agentbook.format": "99", "agentbook.writer": "7.1"}, "format version 99, .* by agentbook 7.1. Install"),
+        ({"agentbook.format": "99", "agentbook.writer": "7.1; run this"}, "format version 99, .* a newer agentbook"),
+    ],
 )
 async def test_a_book_of_another_format_is_refused_and_left_unchanged(server, connection, stream, metadata, found):
     names = connection.names
@@ -38,7 +46,7 @@ async def test_a_book_of_another_format_is_refused_and_left_unchanged(server, co
     await set_metadata(connection, metadata)
     before = [(await connection.info(stream))[part] for part in ("config", "state")], await notes(connection)
 
-    with pytest.raises(FormatVersion, match=f"this book has format version {found},.* start a new book"):
+    with pytest.raises(FormatVersion, match=f"this book has {found}"):
         await connect(server.target, connection.settings, provision=True)
 
     assert ([(await connection.info(stream))[part] for part in ("config", "state")], await notes(connection)) == before
@@ -49,25 +57,37 @@ async def test_a_book_of_another_format_is_refused_and_left_unchanged(server, co
 async def test_empty_streams_that_an_operator_created_get_the_current_format(server, connection):
     await set_metadata(connection, {})
     await (await connect(server.target, connection.settings, provision=True)).close()
-    assert (await notes(connection)).items() >= FORMAT_NOTE.items()
+    assert (await notes(connection)).items() >= format_note().items()
 
 
 def test_open_and_doctor_name_an_earlier_format(book):
     book.start(count).wait()
     book.core.service.call(set_metadata, book.core.connection, {})
-    with pytest.raises(FormatVersion, match="format version 2 or earlier"):
+    with pytest.raises(FormatVersion, match="no format version"):
         agentbook.open(settings=book.settings)
 
     environment = {"AGENTBOOK_NAMESPACE": book.settings.namespace, "AGENTBOOK_DURABILITY": "process"}
     result = CliRunner().invoke(app, ["doctor", "--dir", str(book.settings.dir)], env=environment)
     assert result.exit_code == 1
-    assert "format version 2 or earlier" in " ".join(result.stdout.split())
-    book.core.service.call(set_metadata, book.core.connection, FORMAT_NOTE)  # for the fixture's audit
+    assert "no format version" in " ".join(result.stdout.split())
+    book.core.service.call(set_metadata, book.core.connection, format_note())  # for the fixture's audit
 
 
-def test_a_backup_of_an_earlier_format_is_refused(book, tmp_path):
-    contents = book.core.service.call(backups.backup, book.core.connection, tmp_path / "new.zip", "here")
-    with ZipFile(tmp_path / "old.zip", "w") as archive:
-        archive.writestr("book.json", json.dumps(contents.model_dump(mode="json") | {"v": 1}))
-    with pytest.raises(FormatVersion, match=r"old\.zip has format version 1,"):
-        backups.contents_of(tmp_path / "old.zip")
+def test_a_new_book_stores_its_writer(book):
+    assert book.core.service.call(notes, book.core.connection)["agentbook.writer"] == agentbook.__version__
+
+
+def test_a_backup_of_another_format_is_refused_whatever_its_other_fields(book, tmp_path):
+    contents = book.core.service.call(backups.backup, book.core.connection, tmp_path / "this.zip", "here")
+    with ZipFile(tmp_path / "other.zip", "w") as archive:
+        archive.writestr("book.json", json.dumps({"v": 99, "writer": contents.writer}))
+    with pytest.raises(FormatVersion, match=f"other.zip has format version 99, .* {agentbook.__version__}. Install"):
+        backups.contents_of(tmp_path / "other.zip")
+
+
+def test_a_recording_of_another_format_names_its_writer(tmp_path):
+    path = tmp_path / "answers.jsonl"
+    exchanges.RecordingFile(path).add(exchanges.BlockExchange(BlockCall("r", {}, 0), {"reply": "Hello."}))
+    path.write_bytes(path.read_bytes().replace(b'recording":1', b'recording":99'))
+    with pytest.raises(FormatVersion, match=f"version 99, .* only version 1. .* {agentbook.__version__}. Install"):
+        exchanges.read(path)

@@ -120,7 +120,7 @@ def test_events_and_snapshots_are_read(records):
 def test_every_corruption_of_a_record_is_rejected_with_its_sequence(line):
     fields = line["record"]
     for version in (0, 1, 2, FORMAT_VERSION + 1, str(FORMAT_VERSION), None):
-        with pytest.raises(FormatVersion, match=f"(?i)record {line['seq']} has format version"):
+        with pytest.raises(FormatVersion, match=f"(?i)record {line['seq']} has (no )?format version"):
             decode(stored({**fields, "v": version}), line["seq"])
     with pytest.raises(FormatVersion, match=r"'tool\.newer'.*Upgrade"):
         decode(stored({**fields, "kind": "tool.newer"}), line["seq"])
