@@ -150,6 +150,10 @@ def _reduce(self: BaseException) -> tuple[object, ...]:
     return partial(type(self).__new__, type(self)), self.args, vars(self)
 
 
+NEW_BOOK_FORGETS = "a new book forgets the old one's effect keys, so a once= payment can be made again"
+"""The warning that belongs to any advice that leads from a book to a new one."""
+
+
 class AgentbookError(Exception):
     """Base class of all errors that agentbook raises."""
 

@@ -15,7 +15,7 @@ from datetime import datetime
 from typing import Literal, cast
 
 from agentbook.base.clock import SystemClock
-from agentbook.base.errors import AgentbookError, FormatVersion, ServerError
+from agentbook.base.errors import NEW_BOOK_FORGETS, AgentbookError, FormatVersion, ServerError
 from agentbook.base.settings import Settings
 from agentbook.jetstream.client.connection import Connection, check_version, connect, parse
 from agentbook.jetstream.client.messages import Target
@@ -315,9 +315,8 @@ async def _streams(connection: Connection) -> tuple[list[Check], bool]:
         if differences:
             bad.append(f"{stream} ({'; '.join(differences)})")
     if bad:
-        check = Check(
-            "streams", "fail", f"incompatible: {', '.join(bad)}", "use `nats stream edit` or another namespace"
-        )
+        advice = f"use `nats stream edit`, or another namespace ({NEW_BOOK_FORGETS})"
+        check = Check("streams", "fail", f"incompatible: {', '.join(bad)}", advice)
     elif missing:
         check = Check("streams", "ok", f"{len(missing)} of {len(required)} will be created on first use")
     else:

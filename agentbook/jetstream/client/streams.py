@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from typing import Protocol, cast
 
-from agentbook.base.errors import ConfigError, ServerError
+from agentbook.base.errors import NEW_BOOK_FORGETS, ConfigError, ServerError
 from agentbook.base.ids import FORMAT_VERSION, other_format, text_token, this_version
 from agentbook.base.notices import notify
 from agentbook.base.settings import Settings
@@ -347,7 +347,7 @@ async def ensure(connection: StreamClient, base: str) -> None:
     if differences:
         raise ConfigError(
             f"Stream {connection.names.stream(base)} has an incompatible configuration: {'; '.join(differences)}. "
-            "Change it with `nats stream edit`, or choose another namespace."
+            f"Change it with `nats stream edit`, or choose another namespace ({NEW_BOOK_FORGETS})."
         )
 
 

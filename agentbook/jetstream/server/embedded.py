@@ -317,8 +317,7 @@ def _lease(settings: Settings, folder: Folder) -> tuple[socket.socket, Answer] |
     held.close()
     raise ConfigError(
         f"The server in {folder.path} runs with durability {answer.get('durability')!r}, not {settings.durability!r}. "
-        f"Set AGENTBOOK_DURABILITY={answer.get('durability')}, use another folder, or run "
-        "`agentbook server down` first."
+        f"Set AGENTBOOK_DURABILITY={answer.get('durability')}, or run `agentbook server down` first."
     )
 
 
@@ -341,7 +340,7 @@ def _hold(settings: Settings, folder: Folder) -> tuple[socket.socket, Answer]:
             _spawn(settings, folder)
     raise ServerError(
         f"{folder.path} is in use by another server (supervisor {_supervisor_pid(folder)}) that is not responding: "
-        "stop that process, or choose another folder with dir=…",
+        "stop that process",
         "store_unavailable",
     )
 

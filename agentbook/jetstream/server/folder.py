@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import NamedTuple, cast
 
 from agentbook.base import system
-from agentbook.base.errors import ServerError
+from agentbook.base.errors import NEW_BOOK_FORGETS, ServerError
 from agentbook.base.file_writing import replacing
 
 MIN_FREE_BYTES = 16 * 1024 * 1024
@@ -36,7 +36,7 @@ _BOOK_ENTRY = re.compile(
     r"\.gitignore|\.probe-.*|jetstream|identity\.json|keeper\.lock|server\.(conf|log|log\.1|pem)"
     r"|supervisor\.(json|key|lock)|(keys|token)(-.*)?|nats-server.*\.ports"
 )
-_ELSEWHERE = "choose another folder with dir=…"
+_ELSEWHERE = f"choose another folder with dir=… ({NEW_BOOK_FORGETS})"
 
 
 class _Mount(NamedTuple):
@@ -88,7 +88,7 @@ class Folder:
             if self.holds_book() and not (self._store_mark.exists() or self.streams()):
                 raise ServerError(
                     f"the store {self.store} is missing: move it back, or restore a backup. To start with an empty "
-                    f"book, delete {self.path}",
+                    f"book, delete {self.path} ({NEW_BOOK_FORGETS})",
                     "store_unavailable",
                 )
             free = shutil.disk_usage(self.path).free
@@ -134,7 +134,7 @@ class Folder:
         if not (mode & _OTHERS and self._mount.keeps_modes):
             return
         if mode & stat.S_ISVTX and mode & _OTHERS_WRITE:
-            raise _unsafe(f"{self.path} is shared by all users: {_ELSEWHERE}, such as a new one inside it")
+            raise _unsafe(f"{self.path} is shared by all users: choose a folder inside it with dir=…")
         is_only_a_book = all(_BOOK_ENTRY.fullmatch(entry.name) for entry in self.path.iterdir())
         self.path.chmod(mode & ~(_OTHERS if is_only_a_book else _OTHERS_WRITE))
 
@@ -327,11 +327,11 @@ def explain(path: Path, error: OSError) -> str:
     if error.errno in (errno.EEXIST, errno.ENOTDIR):
         files = (part for part in (path, *path.parents) if part.exists() and not part.is_dir())
         obstacle = next(files, path)
-        return f"{obstacle} is a file, not a folder: move it away, or choose another folder with dir=…"
+        return f"{obstacle} is a file, not a folder: move it away, or {_ELSEWHERE}"
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
         return f"{path} is read-only for this user: make it writable (check its owner, its mode and the mount)"
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return f"the disk of {path} is full: free some space"
     if error.errno == errno.ENOENT:
         return f"{path} is missing: move it back, or open the book again if you moved or deleted it on purpose"
-    return f"{path} cannot be used: {error.strerror or error}. Check its disk, or choose another folder with dir=…"
+    return f"{path} cannot be used: {error.strerror or error}. Check its disk, or {_ELSEWHERE}"

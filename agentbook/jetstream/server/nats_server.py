@@ -365,10 +365,7 @@ def _ports_files(place: Path) -> dict[int, Path]:
 
 def _in_use(folder: Folder, users: list[int]) -> ServerError:
     which = f"process {users[0]}" if users else f"the process that has {folder.store_lock_file.name} open"
-    return ServerError(
-        f"{folder.path} is in use by another server ({which}): stop it, or choose another folder with dir=…",
-        "store_unavailable",
-    )
+    return ServerError(f"{folder.path} is in use by another server ({which}): stop it first", "store_unavailable")
 
 
 def users_of(folder: Folder) -> list[int]:

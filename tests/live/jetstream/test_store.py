@@ -38,7 +38,7 @@ def refused(folder):
         embedded.acquire(Settings(dir=folder, durability="process", server_grace=0.2))
     text = str(refusal.value)
     assert "\n" not in text
-    assert re.search(r"dir=…|free some|make it writable", text), text
+    assert re.search(r"dir=…|free some|make it writable|stop it", text), text
     wait_until(lambda: not Folder(folder).path.is_dir() or not Folder(folder).locked())
     return text
 
