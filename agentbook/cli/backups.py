@@ -30,7 +30,7 @@ Replicas = Annotated[
 
 
 def backup(file: File, folder: Folder = None, url: Url = None) -> None:
-    """Write the whole book to one file. Runs can continue during the backup."""
+    """Write the whole book to a new file. Runs can continue during the backup."""
 
     async def work() -> backups.Contents:
         async with existing_book(folder, url) as (connection, place):

@@ -47,8 +47,7 @@ from agentbook.jetstream.client.refusals import (
 from agentbook.jetstream.client.streams import BOOK_ID, DEAD, INPUTS, JOURNAL, MEMO, PAYLOADS, RESTORING, RUNS
 
 _CONTENTS = "book.json"
-# A zip file starts with a header of 30 bytes and the name of its first member.
-_BACKUP = FileKind("a backup", rb"(?s)PK\x03\x04.{26}" + JOURNAL.encode(), is_private=True)
+_BACKUP = FileKind("an empty file", is_private=True)  # an earlier backup may be the only one that has a run
 _HEADERS = ("Agentbook-", "Nats-TTL")
 _CONCURRENCY = 32
 _NOT_RESTORED = "The book was not restored. Fix the problem and run the command again."
@@ -116,9 +115,9 @@ async def check_book(connection: Connection, place: str) -> None:
 
 
 async def backup(connection: Connection, path: Path, place: str) -> Contents:
-    """Write a book to a file that only the current user can read. An existing backup is replaced atomically.
+    """Write a book to a file that only the current user can read.
 
-    Raises `UsageError` if the file cannot be written, and `ServerError` if a request to the server fails.
+    Raises `UsageError` if the file exists or cannot be written, and `ServerError` if a request to the server fails.
     """
     with user_file(path, _BACKUP) as file:
         return await _write(connection, file, place)

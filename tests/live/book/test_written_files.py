@@ -47,7 +47,8 @@ def test_a_file_replaces_only_an_empty_one_or_its_own_kind(writers, folder):
     for name, write in writers.items():
         (folder / name).touch()
         write(folder / name)
-        write(folder / name)
+        if name != "book.zip":  # a backup does not even replace a backup
+            write(folder / name)
         if system.HAS_MODES and name in PRIVATE:
             assert stat.S_IMODE((folder / name).stat().st_mode) == 0o600
     contents = {name: (folder / name).read_bytes() for name in writers}
@@ -75,7 +76,7 @@ def test_no_link_is_followed(run, writers, folder, tmp_path):
 
 def test_a_full_disk_keeps_the_earlier_file_and_leaves_no_other(run, writers, folder):
     names = ["run.jsonl", "proof", "book.zip"]
-    for name in names:
+    for name in names[:-1]:
         writers[name](folder / name)
     before = {path: path.read_bytes() for path in folder.iterdir()}
     for name in names:

@@ -30,7 +30,7 @@ class Operator:
         self.backed_up = None
         self._new_book = new_book
         self._env = environment(settings)
-        self._file = str(folder / "backup.zip")
+        self._file = folder / "backup.zip"
         self._hours = 0
 
     @contextmanager
@@ -55,9 +55,10 @@ class Operator:
     def backup(self, meanwhile=lambda: None):
         """Make a backup, and call `meanwhile` between its cut and its copy of the journal."""
         self.backed_up = self.bank.receipts(), [*self.runs]
+        self._file.unlink(missing_ok=True)
         set_hook(lambda reached: reached.name == "after_backup_cut" and meanwhile())
         try:
-            self.command("server", "backup", self._file)
+            self.command("server", "backup", str(self._file))
         finally:
             set_hook(None)
 
@@ -69,7 +70,7 @@ class Operator:
             self.bank.refund(receipt)
         for receipt in receipts:
             (self.bank.folder / receipt).touch()
-        self.command("server", "restore", self._file, "--replace")
+        self.command("server", "restore", str(self._file), "--replace")
 
     def effects(self, key=None):
         with self.book() as book:

@@ -437,18 +437,19 @@ def test_book_moved_to_a_cluster_resumes_only_there(opened, tmp_path, monkeypatc
     assert [item.kind for item in left.pending()] == ["suspended"] * 3
 
 
-def test_a_backup_replaces_only_a_backup(book, tmp_path):
+def test_a_backup_replaces_no_file(book, tmp_path):
     def back_up(path):
         book.core.service.call(backups.backup, book.core.connection, path, "here")
 
     orders = tmp_path / "orders.csv"
     orders.write_text("order\n42\n")
-    for path in (orders, tmp_path):
-        with pytest.raises(UsageError, match="is not a backup"):
+    back_up(tmp_path / "shop.zip")
+    earlier = (tmp_path / "shop.zip").read_bytes()
+    for path in (orders, tmp_path, tmp_path / "shop.zip"):
+        with pytest.raises(UsageError, match=r"it exists.* Choose another name"):
             back_up(path)
     assert orders.read_text() == "order\n42\n"
-    for _ in range(2):
-        back_up(tmp_path / "shop.zip")
+    assert (tmp_path / "shop.zip").read_bytes() == earlier
 
 
 def test_a_backup_has_the_variables_and_files_of_its_runs(opened):
