@@ -44,6 +44,7 @@ _class_ids: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 _ATTRIBUTES = ("__name__", "__qualname__", "__module__", "__doc__", "__defaults__", "__kwdefaults__", "__annotations__")
 _CACHED_FUNCTION = type(functools.cache(len))
 _MANY_CELLS = 1000
+_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 _IMMUTABLE = (str, int, float, bool, date, type(None))
 
 
@@ -73,7 +74,8 @@ class Pickler(cloudpickle.Pickler):
 
     def _reduce_code(self, code: types.CodeType) -> Any:
         # A cell's file name holds the kernel's process id. With it, each restart would seem to change the function.
-        return self.dispatch_table[types.CodeType](code.replace(co_filename=EARLIER_CODE, co_firstlineno=1))
+        placeless = code.replace(co_filename=EARLIER_CODE, co_firstlineno=1)
+        return load_code, (_PYTHON, *self.dispatch_table[types.CodeType](placeless))
 
     def _reduce_definition(self, obj: Any) -> Any:
         kind = type(obj)
@@ -133,6 +135,13 @@ def _reduce_own_function(function: types.FunctionType) -> Any:
         with contextlib.suppress(ValueError):  # not assigned yet
             contents[index] = cell.cell_contents
     return load_function, (function.__code__, closure), (attributes, contents), None, None, load_function_state
+
+
+def load_code(python: str, make: Any, arguments: Any) -> types.CodeType:
+    """Refuse the bytecode of another version of Python, which would load, and then crash or compute anything."""
+    if python != _PYTHON:
+        raise ValueError(f"its code was compiled by Python {python}, and this is Python {_PYTHON}")
+    return make(*arguments)
 
 
 def load_function(code: types.CodeType, closure: tuple[types.CellType, ...]) -> types.FunctionType:
