@@ -9,7 +9,7 @@ import pytest
 from support.deadlines import DEADLINE
 from support.journal_steps import Step, outcome
 
-from agentbook import Agent, ScriptedModel, ToolCall, load, tool
+from agentbook import Agent, ScriptedModel, ToolCall, __version__, load, tool
 from agentbook.base.errors import Failure, FormatVersion, JournalError, RunFailed, RunHalted
 from agentbook.book import open as open_book
 from agentbook.durable.journal.fenced_writer import TailMoved
@@ -208,7 +208,7 @@ DAMAGES = {
     "another version": (
         lambda lines: [lines[0].replace(b'"agentbook":10', b'"agentbook":4'), *lines[1:]],
         FormatVersion,
-        f"version 4, .* written by agentbook {agentbook.__version__}. Install that version",
+        f"version 4, .* written by agentbook {__version__}. Install that version",
     ),
     "another line": (lambda lines: [*lines, b'{"x":1}\n'], JournalError, "neither"),
     "no object": (lambda lines: [*lines, b"[1]\n"], JournalError, "not a JSON object"),
