@@ -317,7 +317,7 @@ async def _clear_destination(connection: Connection, replace: bool) -> None:
     if runs and not replace and not (await streams.notes(connection)).get(RESTORING):
         raise UsageError(
             "The destination already has a book with runs. Choose another folder or server, or add --replace to "
-            "delete that book permanently."
+            "delete that book permanently. A once= payment that is not in the backup can then be made again."
         )
     # While there is no journal, the memo stream carries the marker that keeps books from opening. Creating it first
     # also shows, before any data is deleted, whether the server can create such a stream.

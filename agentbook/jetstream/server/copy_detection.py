@@ -1,4 +1,4 @@
-"""Detects whether a book's folder is the original or a copy (docs/operations/copies.md).
+"""Detects whether a book's folder is the original or a copy (docs/operations/backup.md).
 
 At every start the supervisor rewrites `identity.json` with the folder's path and the identity of that file itself
 (`system.birth`). A copy has the same content in a different file. The supervisor imports this module, so it may use
