@@ -347,6 +347,8 @@ def _tagged(stored: Fields) -> object:
     except JournalError:
         raise
     except ImportError as error:
+        if error.name is None:  # the library has raised it, as pandas does for strings that need pyarrow
+            raise JournalError(f"Reading a stored {tag} needs a missing package: {error}") from error
         raise JournalError(
             f"Reading a stored {tag} needs {error.name}. Run `pip install {error.name}`, then resume."
         ) from error
