@@ -21,8 +21,6 @@ from agentbook.cli.app import app
 from agentbook.jetstream.server import embedded
 from agentbook.testing import assert_replays
 
-pytestmark = pytest.mark.rule("released-data-stays-readable")
-
 RELEASED = Path(__file__).parents[2] / "released"
 FIRST = RELEASED / "0.1.0"
 
@@ -89,12 +87,14 @@ def assert_runs_continue(book, shop):
     assert all(book.get(run.id).check() for run in book.runs())
 
 
+@pytest.mark.rule("released-data-stays-readable")
 def test_the_files_are_those_that_the_release_wrote():
     files = [*RELEASED.glob("*/*.zip"), *RELEASED.glob("*/*.jsonl")]
     found = {file.relative_to(RELEASED).as_posix(): hashlib.sha256(file.read_bytes()).hexdigest() for file in files}
     assert found == DIGESTS
 
 
+@pytest.mark.rule("released-data-stays-readable")
 def test_the_runs_of_a_book_continue(folder, shop):
     unpack_as_the_original(folder)
     with agentbook.open(dir=folder) as book:
@@ -102,6 +102,7 @@ def test_the_runs_of_a_book_continue(folder, shop):
         assert_runs_continue(book, shop)
 
 
+@pytest.mark.rule("released-data-stays-readable")
 def test_the_runs_of_a_backup_continue(folder, shop):
     words = ["server", "restore", str(FIRST / "backup.zip"), "--dir", str(folder)]
     assert "suspended: 4 runs" in CliRunner().invoke(app, words, catch_exceptions=False).output
@@ -112,6 +113,7 @@ def test_the_runs_of_a_backup_continue(folder, shop):
         assert_runs_continue(book, shop)
 
 
+@pytest.mark.rule("released-data-stays-readable")
 def test_an_export_is_read_and_replayed(shop):
     finished = agentbook.load(FIRST / "finished.jsonl")
     assert finished.output() == "receipt 1"
