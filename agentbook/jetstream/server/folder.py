@@ -28,12 +28,15 @@ from agentbook.base.file_writing import replacing
 MIN_FREE_BYTES = 16 * 1024 * 1024
 """A disk with fewer free bytes counts as full."""
 
+URL_FILE = "server.url"
+"""The file in the private folder from which other NATS clients get the server's address and password."""
+
 _LOG_BYTES = 4_000_000
 _SMALL_BYTES = 64 * 1024
 _OTHERS = stat.S_IRWXG | stat.S_IRWXO
 _OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 _BOOK_ENTRY = re.compile(
-    r"\.gitignore|\.probe-.*|jetstream|identity\.json|keeper\.lock|server\.(conf|log|log\.1|pem)"
+    r"\.gitignore|\.probe-.*|jetstream|identity\.json|keeper\.lock|server\.(conf|log|log\.1|pem|url)"
     r"|supervisor\.(json|key|lock)|(keys|token)(-.*)?|nats-server.*\.ports"
 )
 _ELSEWHERE = f"choose another folder with dir=… ({NEW_BOOK_FORGETS})"

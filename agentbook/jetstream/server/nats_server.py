@@ -33,7 +33,7 @@ from typing import cast
 from agentbook.base import system
 from agentbook.base.errors import ServerError
 from agentbook.jetstream.server.credentials import new_certificate
-from agentbook.jetstream.server.folder import Folder, read_small, write_private
+from agentbook.jetstream.server.folder import URL_FILE, Folder, read_small, write_private
 
 _USER = "agentbook"
 _READY = 60.0
@@ -125,6 +125,8 @@ class NatsServer:
             for stream, consumer in set(self._damaged):
                 self._folder.remove_consumer(stream, consumer)
             self._launch()
+        login = self.login
+        write_private(self._private / URL_FILE, f"nats://{login.user}:{login.password}@127.0.0.1:{login.port}")
 
     def _launch(self) -> None:
         certificate = new_certificate()
@@ -187,7 +189,7 @@ class NatsServer:
                     stale.unlink()
 
     def remove_secrets(self) -> None:
-        for name in (_CONFIG_FILE, _CERTIFICATE_FILE):
+        for name in (_CONFIG_FILE, _CERTIFICATE_FILE, URL_FILE):
             (self._private / name).unlink(missing_ok=True)
 
     def _watch(self, process: subprocess.Popen[bytes]) -> None:
@@ -229,7 +231,7 @@ class NatsServer:
         # Durability `process` uses the server's default, a flush every two minutes.
         sync = "sync_interval: always" if self._durability == "disk" else ""
         # Without `max_file_store`, the free space at startup would be the limit until the next restart.
-        # `allow_non_tls` admits other NATS clients that have the password. A book always uses TLS.
+        # `allow_non_tls` admits other NATS clients that have read `URL_FILE`. A book always uses TLS.
         certificate = quoted(self._private / _CERTIFICATE_FILE)
         return f"""# Written by agentbook at each start.
 listen: "127.0.0.1:{login.port}"

@@ -11,12 +11,14 @@ import sys
 import threading
 import time
 
+import nats
 import psutil
 import pytest
 from support.deadlines import DEADLINE, NEVER
 from support.processes import alive, naming, python, wait_until
 from support.reasons import raises_reason
 
+import agentbook
 from agentbook.base import system
 from agentbook.base.errors import ConfigError, ServerError, UsageError
 from agentbook.base.settings import Settings
@@ -336,6 +338,28 @@ def test_supervisor_gets_no_keys_from_its_starters_environment(settings, acquire
     lease = acquire()
     for pid in pids(lease):
         assert "hush" not in str(psutil.Process(pid).environ())
+
+
+@pytest.mark.posix
+def test_a_plain_nats_client_connects_with_the_url_file_also_after_a_restart(settings):
+    async def journal_subjects(url):
+        async with await nats.connect(url, allow_reconnect=False) as client:
+            stream = await client.jetstream().stream_info("AGENT_JOURNAL")
+        return stream.config.subjects
+
+    with agentbook.open(settings=settings) as book:
+        assert book.url_file == settings.dir / "server.url"
+        system.kill(embedded.status(settings).server_pid)
+        wait_until(lambda: embedded.status(settings).restarts == 1)
+
+        url = book.url_file.read_text()
+        assert url.endswith(embedded.status(settings).url.replace("nats://", "@"))
+        assert "journal.*.*" in asyncio.run(journal_subjects(url))
+        assert stat.S_IMODE(book.url_file.stat().st_mode) == 0o600
+        assert book.core.target.current.password not in Folder(settings.dir).log.read_text()
+
+        with agentbook.open(url) as external, pytest.raises(UsageError, match="external server"):
+            _ = external.url_file
 
 
 def test_server_without_our_credentials_is_refused(settings, acquire):

@@ -130,8 +130,8 @@ def test_link_or_pipe_in_place_of_a_generated_file_is_not_followed(settings, the
     Folder(settings.dir).prepare()
     Folder(settings.dir).mark_store()
     (settings.dir / ".gitignore").unlink()
-    names = ("server.conf", "server.pem", "supervisor.json", CONTACT_FILE, "token", ".gitignore", "nats-server_1.ports")
-    for name in names:
+    server_files = ("server.conf", "server.pem", "server.url", "nats-server_1.ports")
+    for name in (*server_files, "supervisor.json", CONTACT_FILE, "token", ".gitignore"):
         PLANTS[plant](settings.dir / name, thesis)
     with agentbook.open(settings=settings) as book:
         token, path = _own_token(book)
