@@ -36,7 +36,7 @@ async def edited_history(agent: Agent, journal: TurnJournal, messages: list[Mess
     if record is not None:
         needs_hook = record.seq < facts.tried  # a halt has discarded the result
     if live and needs_hook:
-        await journal.writer.confirm_held()  # the hook may pay for a summary
+        await journal.writer.confirm_held()  # the hook may ask a model for a summary
         if journal.writer.before_call:
             await journal.writer.before_call("history", "")
         copies = None if isinstance(agent.history, KeepRecent) else journal.services.copies  # that one costs nothing
