@@ -19,6 +19,7 @@ ROOT = Path(__file__).parents[2]
 NOTEBOOK = ROOT / "notebooks/13_build_a_fence.ipynb"
 SOURCES = ROOT / "docs/_fence"
 MODULES = SOURCES / "node_modules"
+NOTEBOOK_PAGE = "notebooks/13_build_a_fence"
 PAGE = "docs/tutorial/build-a-fence"
 PLACEHOLDER = "<!-- the exercise of notebook 13 -->"
 STARTER = re.compile(r"(?P<code>.*?)\s+check\((?P<level>\d), level(?P=level)\)", re.DOTALL)
@@ -43,6 +44,7 @@ LEVEL = """\
 <div class="fence-bar" hidden>
 <button type="button" class="fence-check">Check</button>
 <button type="button" class="fence-reset">Reset</button>
+<button type="button" class="fence-download" title="Save all five levels as one file">Download</button>
 <span class="fence-loading"></span>
 <small id="fence-keys-{level}">Shift+Enter checks. Esc, then Tab leaves the editor.</small>
 </div>
@@ -70,6 +72,14 @@ def insert_exercise(app: Sphinx, docname: str, source: list[str]) -> None:
         cells = nbformat.read(NOTEBOOK, as_version=4).cells
         parts = [to_markdown(cell) for cell in cells if "exercise" in cell.metadata.get("tags", ())]
         source[0] = source[0].replace(PLACEHOLDER, "\n\n".join(parts))
+
+
+def unlist_notebook(app: Sphinx, docname: str, source: list[str]) -> None:
+    """Keep the notebook out of the navigation and the search, and link from it to the page, which has the editors."""
+    if docname == NOTEBOOK_PAGE:
+        app.env.metadata[docname].update(orphan=True, nosearch=True)
+        title = "Build a fence in your browser"
+        source[0] = source[0].replace(f"*{title}*", f"[{title}](../{PAGE}.md)")
 
 
 def write_assets(app: Sphinx) -> None:
@@ -117,5 +127,6 @@ def link_assets(app: Sphinx, pagename: str, *_: object) -> None:
 def setup(app: Sphinx) -> dict[str, bool]:
     app.connect("builder-inited", write_assets)
     app.connect("source-read", insert_exercise)
+    app.connect("source-read", unlist_notebook)
     app.connect("html-page-context", link_assets)
     return {"parallel_read_safe": True}

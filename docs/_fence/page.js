@@ -8,6 +8,8 @@ import { classHighlighter } from "@lezer/highlight";
 import { minimalSetup } from "codemirror";
 import { Grader } from "./grader.js";
 
+const FILE_HEADER = "# Build a fence. Hand in this file as it is: the grader finds each level by its heading.\n";
+
 class Level {
   checking = false;
 
@@ -23,11 +25,19 @@ class Level {
     this.part("editor").onkeydown = (event) => event.stopPropagation();
     this.part("check").onclick = (event) => this.checkOrStop(event);
     this.part("reset").onclick = () => this.reset();
+    this.part("download").onclick = download;
     this.part("bar").hidden = false;
   }
 
   get source() {
     return this.editor.state.doc.toString();
+  }
+
+  /** This level's part of the downloaded file, under the heading that `fence.grade` looks for. */
+  get section() {
+    // The code has headings of its own if the reader has pasted an earlier download.
+    const code = this.source.replaceAll(/^# ---- Level \d ----$/gm, "#$&");
+    return `# ---- Level ${this.number} ----\n${code}\n`;
   }
 
   part(name) {
@@ -120,7 +130,15 @@ class Level {
   }
 }
 
+function download() {
+  const text = [FILE_HEADER, ...levels.map((level) => level.section)].join("\n");
+  const link = document.createElement("a");
+  link.href = URL.createObjectURL(new Blob([text], { type: "text/x-python" }));
+  link.download = "build_a_fence.py";
+  link.click();
+}
+
 const grader = new Grader((state) => {
   for (const label of document.querySelectorAll(".fence-loading")) label.textContent = state;
 });
-for (const element of document.querySelectorAll(".fence-level")) new Level(element, grader);
+const levels = [...document.querySelectorAll(".fence-level")].map((element) => new Level(element, grader));

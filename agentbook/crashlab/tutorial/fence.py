@@ -11,6 +11,7 @@ import ast
 import inspect
 import io
 import json
+import re
 from collections.abc import Callable
 from contextlib import redirect_stdout
 from dataclasses import dataclass
@@ -29,7 +30,17 @@ from agentbook.views.html import drawing, figure, guarded
 __all__ = ["UNKNOWN", "Grade", "Rejected", "check", "grade"]
 
 MAX_STATES = 100_000
-_DEFINITIONS = ast.Import | ast.ImportFrom | ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef | ast.Assign
+_DEFINITIONS = (
+    ast.Import,
+    ast.ImportFrom,
+    ast.FunctionDef,
+    ast.AsyncFunctionDef,
+    ast.ClassDef,
+    ast.Assign,
+    ast.AnnAssign,
+)
+# The Download button of docs/_fence/page.js writes this line above the code of each editor.
+_EDITOR_HEADING = re.compile(r"^# ---- Level (\d) ----\n", re.MULTILINE)
 
 
 @dataclass(frozen=True, repr=False)
@@ -141,7 +152,9 @@ def _search(number: int, work: Callable[..., object], crashes: int) -> Grade:
 def grade(path: str | Path) -> list[Grade]:
     """Check the functions ``level1`` to ``level5`` of a student's notebook or Python file.
 
-    Only the imports, definitions and assignments are executed. A cell with an error does not affect the other cells.
+    Only the imports, definitions and assignments are executed. ``UNKNOWN`` and ``Rejected`` need no import. In a
+    notebook, a cell with an error does not affect the other cells. In a file that was downloaded from the browser
+    exercise, each level is checked on its own, as on that page, and its lines are counted from its heading.
 
     Raises:
         OSError: The file cannot be read.
@@ -151,26 +164,38 @@ def grade(path: str | Path) -> list[Grade]:
         5
     """
     path = Path(path)
-    sources = {path.name: path.read_text("utf-8")}
+    text = path.read_text("utf-8")
+    return [check_code(level, _sources_of(level, path, text))[0] for level in LEVELS]
+
+
+def _sources_of(level: int, path: Path, text: str) -> dict[str, str]:
+    """Return the pieces of code that a level depends on, by the name that an error message gives them."""
     if path.suffix == ".ipynb":
-        cells = enumerate(json.loads(sources[path.name])["cells"], 1)
-        sources = {f"cell {number}": "".join(cell["source"]) for number, cell in cells if cell["cell_type"] == "code"}
-    namespace: dict[str, Any] = {"__name__": "__main__"}
-    errors: dict[str, str] = {}
+        cells = enumerate(json.loads(text)["cells"], 1)
+        return {f"cell {number}": "".join(cell["source"]) for number, cell in cells if cell["cell_type"] == "code"}
+    _, *parts = _EDITOR_HEADING.split(text)
+    editors = dict(zip(parts[::2], parts[1::2], strict=True))
+    if editors:
+        return {"your code": editors.get(str(level), "")}
+    return {path.name: text}
+
+
+def check_code(level: int, sources: dict[str, str]) -> tuple[Grade, Callable[..., object] | None]:
+    """Execute the definitions in `sources`, and return the grade and the function of one level.
+
+    Both `grade` and the browser exercise call this function, so that they give the same code the same grade.
+    """
+    name = f"level{level}"
+    namespace: dict[str, Any] = {"__name__": "__main__", "UNKNOWN": UNKNOWN, "Rejected": Rejected}
+    causes: list[str] = []
     for place, source in sources.items():
         problem = _define(source, namespace)
-        if problem:
-            errors[place] = problem
-    grades: list[Grade] = []
-    for level in LEVELS:
-        name = f"level{level}"
-        if name in namespace:
-            grades.append(check(level, namespace[name]))
-            continue
-        causes = (f"{place} {problem}" for place, problem in errors.items() if name in sources[place])
-        cause = next(causes, f"{name} is not defined")
-        grades.append(Grade(level, Flaw("error", cause)))
-    return grades
+        if problem and name in source:
+            causes.append(f"{place} {problem}")
+    if name in namespace:
+        return check(level, namespace[name]), namespace[name]
+    cause = causes[0] if causes else f"{name} is not defined"
+    return Grade(level, Flaw("error", cause)), None
 
 
 def _define(source: str, namespace: dict[str, Any]) -> str | None:

@@ -1,4 +1,4 @@
-"""Draws a schedule of "Build a fence" as a sequence diagram, in text and in SVG."""
+"""Draws a schedule of "Build a fence" as a sequence diagram, in text, as a table and in SVG."""
 
 from __future__ import annotations
 
@@ -73,6 +73,19 @@ def as_text(schedule: Sequence[ScheduledMove]) -> str:
             row += f"   (line {line})"
         rows.append(row)
     return "\n".join(rows)
+
+
+def as_table(schedule: Sequence[ScheduledMove]) -> str:
+    """Return an HTML table with a column for each worker. Its text wraps, so both workers fit on a phone."""
+    rows = ["<tr><th>worker A</th><th>worker B</th></tr>"]
+    for worker, label, service, line, alarming in _arrows(schedule):
+        text = escape(label)
+        if service:
+            text = f"{service}.{text} <small>line&nbsp;{line}</small>"
+        cells = ["<td></td>", "<td></td>"]
+        cells[worker] = f'<td class="fence-alarming">{text}</td>' if alarming else f"<td>{text}</td>"
+        rows.append(f"<tr>{''.join(cells)}</tr>")
+    return f'<table class="fence-schedule">{"".join(rows)}</table>'
 
 
 def _label_width(arrows: Sequence[_Arrow], worker: int) -> int:

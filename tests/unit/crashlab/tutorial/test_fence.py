@@ -87,6 +87,11 @@ def test_a_broken_cell_fails_only_its_own_level(tmp_path):
     assert fourth.flaw.message == "level4 is not defined"
 
 
+def test_the_names_in_the_rules_need_no_import(tmp_path):
+    (path := tmp_path / "answers.py").write_text("def level1(log, bank): raise Rejected(UNKNOWN)")
+    assert "steps down" in repr(fence.grade(path)[0])
+
+
 def test_what_a_solution_prints_is_discarded(capsys):
     fence.check(1, lambda log, bank: print("debugging"))
     assert capsys.readouterr().out == ""
