@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import json
 import re
+import shutil
 import subprocess
 import sys
 import threading
@@ -13,6 +14,7 @@ from html.parser import HTMLParser
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
+from zipfile import ZipFile
 
 import pytest
 from playwright.sync_api import expect
@@ -30,6 +32,12 @@ pytestmark = [pytest.mark.timeout(900)]
 expect.set_options(timeout=DEADLINE * 1000)
 
 FENCE = "docs/tutorial/build-a-fence.html"
+FOR_TEACHERS = {
+    "teaching/README.md": b"Common mistakes and hints",  # a heading, which the search index would have too
+    "teaching/quiz-answers.md": b"No journal can prevent it",
+    "tests/unit/crashlab/tutorial/fence_solutions.py": b"token_on_the_payment_only",
+}
+"""A phrase of each file that students must not get, by which a copy is recognized."""
 
 
 class Page(HTMLParser):
@@ -112,6 +120,48 @@ def test_each_answer_to_a_crash_opens_at_the_last_record_before_the_takeover(sit
             assert "process 2" not in card.get_by_role("table").inner_text()
             card.get_by_role("slider").press("ArrowRight")
             assert card.get_by_role("slider").get_attribute("aria-valuetext").endswith("claim")
+
+
+def files_in(folder):
+    """Yield the name and the content of every file in a folder, and of every file in its archives."""
+    for path in folder.rglob("*"):
+        if path.suffix == ".zip":
+            with ZipFile(path) as archive:
+                yield from ((f"{path}/{name}", archive.read(name)) for name in archive.namelist())
+        elif path.is_file():
+            yield str(path), path.read_bytes()
+
+
+def copies_for_teachers(folder):
+    phrases = FOR_TEACHERS.values()
+    return [name for name, content in files_in(folder) if any(phrase in content for phrase in phrases)]
+
+
+def test_the_site_serves_no_solution_and_no_page_for_teachers(site):
+    assert copies_for_teachers(site) == []
+
+
+def test_neither_the_lab_nor_binder_serves_a_solution_or_a_page_for_teachers(tmp_path):
+    assert copies_for_teachers(ROOT / "notebooks") == []
+    for name in FOR_TEACHERS:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, tmp_path / name)
+    assert len(copies_for_teachers(tmp_path)) == len(FOR_TEACHERS)
+    # The script's Jupyter commands would change this user's settings.
+    subprocess.run(["sh", "-c", 'jupyter() { :; }; . "$0"', ROOT / "binder/postBuild"], cwd=tmp_path, check=True)
+    assert copies_for_teachers(tmp_path) == []
+
+
+def test_an_output_that_answers_a_question_is_folded(tab):
+    tab.goto("notebooks/11_unknown_outcomes.html")
+    expect(tab.get_by_text("ben has paid 1x")).to_be_visible()
+    expect(tab.get_by_text("carla has paid 2x")).to_have_count(1)
+    expect(tab.get_by_text("carla has paid 2x")).to_be_hidden()
+
+
+def test_the_navigation_lists_the_exercise_once(tab):
+    tab.goto(FENCE)
+    expect(tab.locator(".bd-docs-nav a", has_text="Build a fence")).to_have_count(1)
 
 
 def test_llms_txt_links_to_every_guide(site):
@@ -238,14 +288,45 @@ def test_the_fence_page_explains_broken_code_and_recovers(tab):
     tab.goto(FENCE)
     level = FenceLevel(tab, 1)
     assert "syntax error in line 2" in level.check("def level1(log, bank):\n    return 1 1")
-    assert "must be named level1" in level.check("def other(): pass")
-    assert "endless loop around line 1" in level.check("while True: pass")
-    level.write("import itertools\nsum(itertools.count())")  # the grader cannot interrupt a loop in C
+    assert "level1 is not defined" in level.check("def other(): pass")
+    assert "endless loop around line 2" in level.check("def level1(log, bank):\n    while True: pass")
+    level.write("import itertools\ntotal = sum(itertools.count())")  # the grader cannot interrupt a loop in C
     level.button("Check").click()
     level.button("Stop").click()
     expect(level.box).to_contain_text("Stopped.")
-    assert "Your code has stopped Python" in level.check("import os\nos._exit(1)")
+    assert "Your code has stopped Python" in level.check("import os\ndef level1(log, bank): os._exit(1)")
     assert "PASSED" in level.check(solution(1, fence_solutions.level1))
+
+
+def test_the_downloaded_file_gets_the_grades_that_the_fence_page_shows(tab, tmp_path):
+    sources = {
+        1: "def level1(log, bank:",  # must not spoil the other levels
+        2: "AMOUNT: int = 100\n" + solution(2, fence_solutions.level2).replace(", 100)", ", AMOUNT)"),
+        3: "AMOUNT = 7\n# ---- Level 2 ----\ndef level3(log, bank):\n    return level2(log, bank)",
+        4: "def level4(log, bank, model):\n    raise Rejected(UNKNOWN)",
+    }
+    tab.goto(FENCE)
+    levels = [FenceLevel(tab, number) for number in range(1, 6)]
+    shown = [level.check(sources.get(number)) for number, level in enumerate(levels, 1)]
+    with tab.expect_download() as download:
+        levels[0].button("Download").click()
+    file = tmp_path / download.value.suggested_filename
+    download.value.save_as(file)
+    grades = fence.grade(file)
+    assert [grade.flaw and grade.flaw.kind for grade in grades] == ["error", None, "error", "lost", "doubled"]
+    assert [repr(grade).splitlines()[0] for grade in grades] == [text.strip().splitlines()[0] for text in shown]
+
+
+def test_a_counterexample_shows_both_workers_on_a_phone(tab):
+    tab.set_viewport_size({"width": 360, "height": 740})
+    tab.goto(FENCE)
+    level = FenceLevel(tab, 5)
+    level.check()
+    expect(level.box.get_by_role("img")).to_be_hidden()
+    schedule = level.box.get_by_role("table")
+    for text in ("worker A", "receipt#1", "worker B", "receipt#2"):
+        box = schedule.get_by_text(text).first.bounding_box()
+        assert 0 <= box["x"] < box["x"] + box["width"] <= 360, text
 
 
 def test_the_fence_page_shows_prints_and_errors_as_text(tab):

@@ -44,11 +44,11 @@ def test_a_notebook_states_its_goal_and_ends_with_an_unanswered_question(path):
 
 
 def test_each_answer_of_the_quiz_names_a_cell_of_the_durability_track():
-    page = (ROOT / "docs/tutorial/quiz.md").read_text("utf-8")
-    asked, answers = (re.split(r"^\d+\. ", part, flags=re.MULTILINE)[1:] for part in page.split("## Answers"))
+    pages = [(ROOT / name).read_text("utf-8") for name in ("docs/tutorial/quiz.md", "teaching/quiz-answers.md")]
+    asked, answers = (re.split(r"^\d+\. ", page, flags=re.MULTILINE)[1:] for page in pages)
     assert len(asked) == len(answers) == 10
     for answer in answers:
-        cited = re.findall(r'\[Notebook (1\d), "(.*?)"\]\(\.\./\.\./(notebooks/\1_\w+\.ipynb)#', answer)
+        cited = re.findall(r'\[Notebook (1\d), "(.*?)"\]\(\.\./(notebooks/\1_\w+\.ipynb)#', answer)
         assert cited, answer
         for _, heading, name in cited:
             cells = nbformat.read(ROOT / name, as_version=4).cells
