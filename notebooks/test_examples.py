@@ -27,7 +27,7 @@ NBVAL = [
 ]
 NAMES = sorted(path.name for path in HERE.glob("*.ipynb"))
 ONCE = [(name, "once") for name in NAMES]
-TWICE = [slow(name, "twice") for name in NAMES if EXHAUSTIVE or name.startswith("01_")]
+TWICE = [slow(name, "twice") for name in NAMES if EXHAUSTIVE or name.startswith("00_")]
 """These execute their cells twice in one kernel."""
 
 

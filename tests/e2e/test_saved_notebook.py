@@ -1,4 +1,4 @@
-"""Notebook 01 as nbconvert's HTML, in a browser without a network."""
+"""Notebook 07 as nbconvert's HTML, in a browser without a network."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from support.jupyter_lab import ROOT
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 def test_the_static_timeline_shows_without_a_network(tmp_path, browser, shoot, scheme):
     command = [sys.executable, "-m", "nbconvert", "--to", "html", "--output-dir", str(tmp_path)]
-    command += ["--theme", scheme, str(ROOT / "notebooks/01_first_agent.ipynb")]
+    command += ["--theme", scheme, str(ROOT / "notebooks/07_the_agent_you_have.ipynb")]
     subprocess.run(command, check=True, capture_output=True)
     context = browser.new_context(offline=True, color_scheme=scheme, viewport={"width": 1200, "height": 900})
     page = context.new_page()
     page.set_default_timeout(DEADLINE * 1000)
-    page.goto((tmp_path / "01_first_agent.html").as_uri(), wait_until="domcontentloaded")
+    page.goto((tmp_path / "07_the_agent_you_have.html").as_uri(), wait_until="domcontentloaded")
     saved = page.locator(".agentbook-saved .agentbook-chat")
-    expect(saved).to_have_count(2)
+    expect(saved).to_have_count(3)
     expect(saved.nth(1).locator(".ab-handover")).to_be_visible()
     for tab, content in (("Timeline", "th.ab-fenced"), ("Graph", ".ab-drawing img")):
         saved.nth(1).get_by_text(tab, exact=True).click()

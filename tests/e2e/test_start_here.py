@@ -66,8 +66,13 @@ def test_from_the_lab_to_a_visible_replay_takes_one_cell_and_three_clicks(lab, b
 
 def test_after_run_all_each_experiment_is_live_and_has_its_own_bank(open_notebook, shoot):
     page = open_notebook(NAME)
+    expect(page.saved_chat("%%turn clerk")).to_be_visible()
+    expect(page.page.get_by_text("Loading widget").locator("visible=true")).to_have_count(0)
     page.run_all()
     expect(page.chat("%%turn clerk")).to_contain_text("the bank has paid $8")
+    expect(page.chat("%%turn mailer")).to_contain_text("I have told the team.")
+    page.run_cell("%%turn mailer")
+    expect(page.chat("%%turn mailer")).to_contain_text(re.compile("the recorded result", re.IGNORECASE))
     expect(page.cell("once=")).to_contain_text("Bank: 1 refund, $60")
     expect(page.chat("once=")).to_contain_text("already done")
 
@@ -89,7 +94,7 @@ def test_after_run_all_each_experiment_is_live_and_has_its_own_bank(open_noteboo
     say(first, "Refund half of order 43")
     expect(first).to_contain_text("the bank has paid $6.")
     expect(first.locator(".ab-effects")).to_have_text("Bank: 2 refunds, $66")
-    for number, cell in enumerate(("%load_ext", "--steer", "%graph", 'replay="safe"', "once=", "%%turn")):
+    for number, cell in enumerate(("%load_ext", "--steer", "%graph", 'replay="safe"', "once=", "%%turn clerk")):
         shoot(page.cell(cell), f"start-cell-{number}")
 
     page.run_cell("%load_ext")

@@ -24,18 +24,18 @@ def test_a_notebook_is_executed_by_nbconvert_too(tmp_path):
 
 @pytest.fixture(scope="module")
 def page(tmp_path_factory):
-    """Notebook 01 as nbconvert shows it."""
+    """Notebook 07 as nbconvert shows it."""
     folder = tmp_path_factory.mktemp("html")
     command = [sys.executable, "-m", "nbconvert", "--to", "html", "--output-dir", str(folder)]
-    subprocess.run([*command, str(ROOT / "notebooks/01_first_agent.ipynb")], check=True, capture_output=True)
-    return (folder / "01_first_agent.html").read_text("utf-8")
+    subprocess.run([*command, str(ROOT / "notebooks/07_the_agent_you_have.ipynb")], check=True, capture_output=True)
+    return (folder / "07_the_agent_you_have.html").read_text("utf-8")
 
 
 @pytest.mark.slow
 def test_nbconvert_shows_the_static_timeline(page):
     for text in ("may have happened: not run again", "from the journal", "fence at record"):
         assert text in page
-    # Two runs, and the laboratory.
+    # One run before and after its takeover, and another run.
     assert page.count('class="agentbook-saved ') == 3
 
 

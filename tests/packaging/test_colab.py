@@ -53,9 +53,9 @@ def test_pip_install_changes_nothing_that_colab_brings_and_adds_no_front_end(col
     assert "jupyterlab" not in added
 
 
-def test_the_first_notebook_runs_without_a_restart_and_its_widgets_answer(colab):
+def test_a_notebook_runs_without_a_restart_and_its_widgets_answer(colab):
     kernel, _, _ = colab
-    cells = nbformat.read(ROOT / "notebooks" / "01_first_agent.ipynb", as_version=4).cells
+    cells = nbformat.read(ROOT / "notebooks" / "10_replay.ipynb", as_version=4).cells
     widgets = []
     for source in [cell.source for cell in cells if cell.cell_type == "code"]:
         cell = kernel.execute(source)

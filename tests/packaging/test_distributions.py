@@ -47,7 +47,7 @@ def test_the_wheel_holds_the_package_the_widgets_and_the_notebooks(wheel: Path) 
     widgets = {f"agentbook/_widgets/{name}" for name in WIDGETS}
     notebooks = {f"agentbook/_notebooks/{name}" for name in NOTEBOOKS}
     assert {"timeline.js", "timeline.css"} <= WIDGETS
-    assert "01_first_agent.ipynb" in NOTEBOOKS
+    assert "00_start_here.ipynb" in NOTEBOOKS
     assert files_of(wheel) == package | widgets | notebooks | {"agentbook/py.typed", "agentbook/gateway/worker.mjs"}
 
 
