@@ -17,13 +17,18 @@ NOT_SEARCHED = ("docs/internals/", "tests/")
 
 
 def prepare_notebook(app: Sphinx, docname: str, source: list[str]) -> None:
-    """Remove live widgets, which need a kernel. The saved card that follows each widget remains."""
+    """Remove live widgets, which need a kernel, and fold the outputs that are folded in JupyterLab.
+
+    The saved card that follows each widget remains.
+    """
     if docname.startswith("notebooks/"):
         notebook = json.loads(source[0])
         notebook["metadata"]["language_info"] = {"name": "python", "pygments_lexer": "ipython3"}
         for cell in notebook["cells"]:
             if "outputs" in cell:
                 cell["outputs"] = [output for output in cell["outputs"] if WIDGET not in output.get("data", {})]
+            if cell["metadata"].get("jupyter", {}).get("outputs_hidden"):
+                cell["metadata"].setdefault("tags", []).append("hide-output")
         source[0] = json.dumps(notebook)
 
 
