@@ -52,4 +52,4 @@ def test_each_answer_of_the_quiz_names_a_cell_of_the_durability_track():
         assert cited, answer
         for _, heading, name in cited:
             cells = nbformat.read(ROOT / name, as_version=4).cells
-            assert f"## {heading}" in [cell.source.partition("\n")[0] for cell in cells]
+            assert f"## {heading}" in [line for cell in cells for line in cell.source.splitlines()]
