@@ -16,7 +16,7 @@ release = agentbook.__version__
 
 root_doc = "docs/index"
 include_patterns = ["docs/**", "notebooks/**.ipynb", "tests/*/README.md", "README.md", "C*.md", "SECURITY.md"]
-exclude_patterns = [".*", "**/.*", "**/node_modules", "build", "venv"]
+exclude_patterns = [".*", "**/.*", "**/node_modules", "build", "venv", "docs/teaching"]
 
 extensions = [
     "myst_nb",

@@ -347,6 +347,6 @@ class _CheckInterceptor(Copier):
         return super().copied_changes(key) if found is None else found.changes
 
     def hook_result(self, length: int) -> JsonValue:
-        """The user's history hook may pay for a summary, so it counts as a cached read."""
+        """The user's history hook may ask a model for a summary, so it counts as a cached read."""
         self._check.not_run["history"] = "cached"
         return self._past.hook_results.get((self._run, self._place.iteration), list(range(length)))

@@ -33,8 +33,8 @@ expect.set_options(timeout=DEADLINE * 1000)
 
 FENCE = "docs/tutorial/build-a-fence.html"
 FOR_TEACHERS = {
-    "teaching/README.md": b"Common mistakes and hints",  # a heading, which the search index would have too
-    "teaching/quiz-answers.md": b"No journal can prevent it",
+    "docs/teaching/README.md": b"Common mistakes and hints",  # a heading, which the search index would have too
+    "docs/teaching/quiz-answers.md": b"No journal can prevent it",
     "tests/unit/crashlab/tutorial/fence_solutions.py": b"token_on_the_payment_only",
 }
 """A phrase of each file that students must not get, by which a copy is recognized."""
@@ -168,6 +168,7 @@ def test_llms_txt_links_to_every_guide(site):
     links = re.findall(r"^- \[.*?\]\((.*?)\)", (site / "llms.txt").read_text("utf-8"), re.MULTILINE)
     assert [link for link in links if not (site / link).exists()] == []
     guides = {f"_sources/{path.relative_to(ROOT).as_posix()}" for path in ROOT.glob("docs/*/*.md")}
+    guides -= {f"_sources/{name}" for name in FOR_TEACHERS}
     assert {guide for guide in guides - set(links) if not guide.endswith("/index.md")} == set()
 
 

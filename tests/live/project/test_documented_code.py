@@ -34,7 +34,7 @@ from agentbook.cli.app import app as command_line
 from agentbook.jetstream.server import embedded
 from agentbook.notebook.magics import MAGICS
 
-DOCUMENTS = [path.relative_to(ROOT) for folder in ("docs", "teaching") for path in (ROOT / folder).rglob("*.md")]
+DOCUMENTS = [path.relative_to(ROOT) for path in (ROOT / "docs").rglob("*.md")]
 PAGES = ["README.md", *sorted(path.as_posix() for path in DOCUMENTS if "node_modules" not in path.parts)]
 USER_PAGES = [page for page in PAGES if not page.startswith(("docs/contributing/", "docs/internals/"))]
 PYDANTIC_AI = "docs/how-to/pydantic-ai.md"

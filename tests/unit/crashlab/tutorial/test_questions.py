@@ -44,7 +44,7 @@ def test_a_notebook_states_its_goal_and_ends_with_an_unanswered_question(path):
 
 
 def test_each_answer_of_the_quiz_names_a_cell_of_the_durability_track():
-    pages = [(ROOT / name).read_text("utf-8") for name in ("docs/tutorial/quiz.md", "teaching/quiz-answers.md")]
+    pages = [(ROOT / name).read_text("utf-8") for name in ("docs/tutorial/quiz.md", "docs/teaching/quiz-answers.md")]
     asked, answers = (re.split(r"^\d+\. ", page, flags=re.MULTILINE)[1:] for page in pages)
     assert len(asked) == len(answers) == 10
     for answer in answers:
