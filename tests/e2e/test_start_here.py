@@ -119,10 +119,15 @@ def test_the_readmes_agent_is_run_steered_crashed_graphed_and_fenced(lab, open_n
     crashed = page.chat("inside_tool")
     kill_at_the_pause(crashed)
     expect(crashed.locator(".ab-effects")).to_have_text("Really started: refund ×1")
-    page.run_cell("%graph")
-    expect(page.cell("%graph").locator(".jp-RenderedMermaid img")).to_be_visible()
     shoot(crashed, "readme-crashed")
-    shoot(page.cell("%graph"), "readme-graph")
+    # After Run All, the cell would draw the analyst's run.
+    page.edit("%graph", "%graph", f"%graph {crashed.locator('.ab-named b').inner_text()}")
+    graph = page.cell("%graph").locator(".jp-RenderedMermaid img")
+    before_the_crash = graph.get_attribute("src")
+    page.run_cell("%graph")
+    expect(graph).not_to_have_attribute("src", before_the_crash)
+    expect(graph).to_be_visible()
+    shoot(graph, "readme-graph")  # the README's picture
 
     analyst = page.chat("%%turn analyst")
     for code in ("penguins.dropna", "measured.groupby"):
