@@ -174,7 +174,7 @@ class MissingExtra(ConfigError):
     """An optional dependency is not installed. `extra` names the package extra that provides it."""
 
     def __init__(self, what: str, extra: str) -> None:
-        super().__init__(f"{what} needs an optional dependency: pip install 'agentbook[{extra}]'")
+        super().__init__(f'{what} needs an optional dependency: pip install "agentbook[{extra}]"')
         self.extra = extra
 
 

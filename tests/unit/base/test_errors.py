@@ -68,7 +68,7 @@ def test_a_server_too_old_names_both_versions_and_the_way_out() -> None:
 def test_a_missing_extra_is_one_line_with_the_command() -> None:
     error = errors.MissingExtra("the timeline", "notebook")
     assert error.extra == "notebook"
-    assert str(error).endswith("pip install 'agentbook[notebook]'")
+    assert str(error).endswith('pip install "agentbook[notebook]"')
     assert "\n" not in str(error)
 
 

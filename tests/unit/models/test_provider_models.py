@@ -57,7 +57,7 @@ def test_name_without_provider_is_rejected():
 @pytest.mark.parametrize(
     ("name", "told"),
     [
-        ("groq:llama", r"pip install 'pydantic-ai-slim\[groq\]'"),
+        ("groq:llama", r'pip install "pydantic-ai-slim\[groq\]"'),
         ("nobody:llama", "provider 'nobody'"),
     ],
 )
