@@ -4,6 +4,7 @@ The source directory is the repository's root. The notebooks and the test report
 and the same relative links work in a checkout and on the site.
 """
 
+import runpy
 import sys
 from pathlib import Path
 
@@ -65,3 +66,11 @@ html_theme_options = {
     "pygments_dark_style": "github-dark-colorblind",
     "footer_start": [],
 }
+
+addresses = runpy.run_path(str(Path(__file__).parents[1] / "hatch_build.py"))["addresses"](release)
+if addresses is not None:
+    html_baseurl = addresses.site
+    html_theme_options["icon_links"] = [
+        {"name": "Source on GitHub", "url": addresses.repository, "icon": "fa-brands fa-github"},
+        {"name": "Run the tutorial on Binder", "url": addresses.binder, "icon": "fa-solid fa-rocket"},
+    ]

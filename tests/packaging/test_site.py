@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import json
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -92,6 +93,16 @@ def test_no_link_is_broken(site, pages):
             if not target.exists() or (has_anchor and unquote(address.fragment) not in pages[target].ids):
                 broken.append(f"{path.name}: {link}")
     assert broken == []
+
+
+def test_the_readme_on_pypi_links_to_pages_and_headings_of_the_site(site, pages):
+    hook = runpy.run_path(str(ROOT / "hatch_build.py"))
+    release = hook["Addresses"]("ada", "agents", "v1")
+    readme = hook["published_readme"]((ROOT / "README.md").read_text("utf-8"), release)
+    links = re.findall(rf"{release.site}([^#)]+)#?([^)]*)", readme)
+    assert links
+    ids = {path.relative_to(site).as_posix(): {"", *page.ids} for path, page in pages.items()}
+    assert [(name, anchor) for name, anchor in links if anchor not in ids.get(name, ())] == []
 
 
 @pytest.mark.parametrize(
