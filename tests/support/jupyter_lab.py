@@ -23,6 +23,7 @@ from agentbook.jetstream.server import embedded
 from support.deadlines import DEADLINE
 from support.prerequisites import CHROMIUM, require_browser, require_node
 from support.processes import wait_until
+from support.wheel_reader import READER
 
 ROOT = Path(__file__).parents[2]
 ARGUMENTS = [
@@ -155,10 +156,12 @@ class Lab(Workspace):
 
     def start(self) -> Lab:
         """Start it, and wait until it answers."""
+        program = [sys.executable, "-c", "from agentbook.cli import main; main()"]
+        if READER is not None:
+            program = [str(READER / "venv/bin/agentbook")]
+            del self.environment["PYTHONPATH"]  # it would put the checkout before the wheel
         command = [
-            sys.executable,
-            "-c",
-            "from agentbook.cli import main; main()",
+            *program,
             "lab",
             "--no-browser",
             "--notebooks",
