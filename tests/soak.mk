@@ -169,8 +169,8 @@ promtool: setup ## Check /metrics and the example alert rules. Needs Prometheus.
 	PROMTOOL=promtool $(BIN)/python -m pytest $(ARGS) tests/gateway/test_metrics.py -k prometheus_format
 
 REAL_MODEL := build/real-model
-real-model: setup $(REAL_MODEL)/llama/bin/llama-server $(REAL_MODEL)/smol.gguf ## Test with a real model on the CPU. Needs micromamba and 2 GB.
-	REAL_MODEL=$(REAL_MODEL) $(BIN)/python -m pytest --timeout 600 $(ARGS) tests/real_model/with_llama_cpp.py
+real-model: setup $(REAL_MODEL)/llama/bin/llama-server $(REAL_MODEL)/smol.gguf ## Test with a real model on the CPU. Needs micromamba, Chromium and 2 GB.
+	AGENTBOOK_REQUIRE=browser REAL_MODEL=$(REAL_MODEL) $(BIN)/python -m pytest --timeout 600 $(ARGS) tests/real_model/with_llama_cpp.py
 
 $(REAL_MODEL)/llama/bin/llama-server:
 	@command -v micromamba >/dev/null || { \

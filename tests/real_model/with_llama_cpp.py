@@ -4,6 +4,8 @@ The model is small, so the tests check what it is sent and what agentbook does w
 """
 
 import os
+import re
+import shutil
 import socket
 import subprocess
 import threading
@@ -12,7 +14,10 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
+from support.documented_code import ROOT, blocks
+from support.jupyter_lab import Lab, NotebookPage, choose, chromium
 from support.processes import wait_until
+from support.readme_example import edited
 
 from agentbook import Agent, ProviderModel, RunHalted, crashlab, tool
 
@@ -151,3 +156,50 @@ def test_an_oversized_result_fills_the_window_until_it_is_trimmed(book):
     answer = start(history=Agent.keep_recent(WINDOW // 4)).wait(WAIT)
     print("After a truncated result:", answer)
     assert answer
+
+
+@pytest.fixture
+def lab(tmp_path):
+    lab = Lab(tmp_path)
+    shutil.copy(ROOT / "notebooks/penguins.csv", lab.notebooks)
+    yield lab.start()
+    lab.stop()
+
+
+def test_the_readmes_analyst_answers_in_its_card_and_in_an_export(lab):
+    cells = [block.code for block in blocks("README.md", "ipython")]
+    analyst = next(cell for cell in cells if "python_tool(" in cell)
+    question = next(cell for cell in cells if cell.startswith("%%turn analyst"))
+    settings = {"temperature": 0, "max_tokens": 150, "parallel_tool_calls": False}
+    model = f'ProviderModel("openai-chat:smol", settings={settings}, timeout={WAIT})'
+    setup = "%load_ext agentbook\nfrom agentbook import ProviderModel"
+    export = 'run.export("penguins.html")'
+    lab.write("analyst.ipynb", [setup, edited(analyst, 'RecordedModel("analyst.jsonl")', model), question, export])
+
+    with chromium() as browser:
+        page = browser.new_page(viewport={"width": 1300, "height": 1400})
+        page.set_default_timeout(WAIT * 1000)
+        notebook = NotebookPage(page, lab, "analyst.ipynb")
+        for cell in ("%load_ext", "python_tool(", "%%turn"):
+            notebook.run_cell(cell)
+        card = notebook.chat("%%turn")
+        approve = card.get_by_role("button", name="Approve", exact=True)
+        ended = card.locator(".ab-top", has_text=re.compile("finished|failed|halted"))
+        approve.or_(ended).first.wait_for()
+        while not ended.count():
+            request = approve.element_handle()
+            choose(approve)
+            request.wait_for_element_state("hidden")
+            approve.or_(ended).first.wait_for()
+        card.screenshot(path=FOLDER / "analyst.png")
+        assert "finished" in ended.inner_text(), card.inner_text()
+        answer = card.locator(".ab-agent .ab-md").last.inner_text()
+        print("The analyst's answer:", answer)
+        assert answer.strip()
+
+        notebook.run_cell("run.export")
+        notebook.await_all()
+        assert page.locator(".jp-OutputArea [data-mime-type='application/vnd.jupyter.error']").count() == 0
+        notebook.shut_down()
+        page.goto((lab.notebooks / "penguins.html").as_uri())
+        assert page.locator(".ab-agent .ab-md").last.inner_text() == answer
