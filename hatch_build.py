@@ -75,7 +75,7 @@ def published_readme(readme: str, release: Addresses) -> str:
             anchor = re.sub(r"[^\w -]", "", section.lower()).replace(" ", "-")
             parts.append(f"[See the graph on GitHub.]({release.of(f'README.md#{anchor}')})")
         elif part.startswith("```"):
-            parts.append(part)
+            parts.append(part.replace("```ipython", "```python"))  # PyPI highlights no IPython
         else:
             section = [section, *HEADING.findall(part)][-1]
             parts.append(RELATIVE_TARGET.sub(lambda link: link[1] + release.of(link[2]), part))

@@ -111,7 +111,7 @@ def test_a_wheel_from_the_sdist_is_the_wheel_from_the_tree(wheel: Path, sdist: P
         ("[a](LICENSE)", "[a](https://github.com/Ada/agents/blob/v1.2/LICENSE)"),
         ('<img src=".github/a.gif">', '<img src="https://raw.githubusercontent.com/Ada/agents/v1.2/.github/a.gif">'),
         ("[a](#b) [c](https://example.org)", "[a](#b) [c](https://example.org)"),
-        ("```python\ntools[0](order)\n```", "```python\ntools[0](order)\n```"),
+        ("```ipython\ntools[0](order)\n```", "```python\ntools[0](order)\n```"),
         ("Run this<!-- clone --> in a clone<!-- /clone -->.", "Run this."),
         (
             "## Graph it\n```mermaid\nflowchart LR\n```",
