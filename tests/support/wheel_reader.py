@@ -25,11 +25,12 @@ def install(wheel: Path, python: str, folder: Path) -> None:
     command = next(code for _, _, language, code in BLOCK.findall(readme) if language == "sh")
     installation, _, last_step = command.strip().rpartition(" && ")
     assert last_step == "venv/bin/agentbook lab", f"The tests start JupyterLab, but the README runs: {last_step}"
+    # With the package's name, pip might take a published version instead of this wheel.
+    assert '"agentbook[' in installation, f"The README does not install the package by its name: {installation}"
+    installation = installation.replace('"agentbook[', f'"{wheel.resolve()}[')
     folder.mkdir(parents=True)
-    # The constraint makes pip take this wheel for the name, and never a published one.
-    (folder / "wheel.txt").write_text(f"agentbook @ {wheel.resolve().as_uri()}\n", "utf-8")
     variables = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-    variables |= {"PIP_CONSTRAINT": str(folder / "wheel.txt"), "PIP_QUIET": "1"}
+    variables["PIP_QUIET"] = "1"
     chosen_python = f'python3() {{ command {shlex.quote(python)} "$@"; }}'
     print(installation, flush=True)
     script = f"{chosen_python}; python3 --version && {installation}"
