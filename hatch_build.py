@@ -16,7 +16,6 @@ CODE_BLOCK = re.compile(r"(^```.*?^```$)", re.MULTILINE | re.DOTALL)
 CLONE_ONLY = re.compile(r"<!-- clone -->.*?<!-- /clone -->", re.DOTALL)
 CLONE_INSTALL = re.compile(r"""pip install ['"]\.(\[[\w,]+\])['"]""")
 RELATIVE_TARGET = re.compile(r"""(\]\(|\b(?:src|href)=")(?!#|\w+:)([^)"\s]+)""")
-HEADING = re.compile(r"^#+ (.+)", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -46,8 +45,6 @@ class Addresses:
         path = PurePosixPath(name)
         if path.suffix in (".gif", ".jpg", ".png", ".svg"):
             return f"https://raw.githubusercontent.com/{self.owner}/{self.name}/{self.tag}/{path}"
-        if path.parts[0] == "docs" and not path.suffix:
-            path /= "index.md"
         if path.parts[0] in ("docs", "notebooks") and path.suffix in (".md", ".ipynb"):
             return f"{self.site}{path.with_suffix('.html')}{mark}{anchor}"
         return f"{self.repository}/blob/{self.tag}/{path}{mark}{anchor}"
@@ -65,19 +62,14 @@ def addresses(version: str) -> Addresses | None:
 
 
 def published_readme(readme: str, release: Addresses) -> str:
-    """Return the README for a reader who has no clone, on a page that resolves no links and draws no Mermaid."""
+    """Return the README for a reader who has no clone, on a page that resolves no relative links."""
     readme = CLONE_ONLY.sub("", readme)
     readme = CLONE_INSTALL.sub(r'pip install "agentbook\1"', readme)
     parts: list[str] = []
-    section = ""
     for part in CODE_BLOCK.split(readme):
-        if part.startswith("```mermaid"):
-            anchor = re.sub(r"[^\w -]", "", section.lower()).replace(" ", "-")
-            parts.append(f"[See the graph on GitHub.]({release.of(f'README.md#{anchor}')})")
-        elif part.startswith("```"):
+        if part.startswith("```"):
             parts.append(part.replace("```ipython", "```python"))  # PyPI highlights no IPython
         else:
-            section = [section, *HEADING.findall(part)][-1]
             parts.append(RELATIVE_TARGET.sub(lambda link: link[1] + release.of(link[2]), part))
     return "".join(parts)
 

@@ -120,8 +120,7 @@ def test_the_readmes_agent_is_run_steered_crashed_graphed_and_fenced(lab, open_n
     kill_at_the_pause(crashed)
     expect(crashed.locator(".ab-effects")).to_have_text("Really started: refund ×1")
     shoot(crashed, "readme-crashed")
-    # After Run All, the cell would draw the analyst's run.
-    page.edit("%graph", "%graph", f"%graph {crashed.locator('.ab-named b').inner_text()}")
+    page.run_cell("inside_tool")  # after Run All, the last run is the analyst's
     graph = page.cell("%graph").locator(".jp-RenderedMermaid img")
     before_the_crash = graph.get_attribute("src")
     page.run_cell("%graph")

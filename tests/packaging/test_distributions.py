@@ -105,18 +105,13 @@ def test_a_wheel_from_the_sdist_is_the_wheel_from_the_tree(wheel: Path, sdist: P
 @pytest.mark.parametrize(
     ("written", "published"),
     [
-        ("[a](docs/how-to/map.md#rows)", "[a](https://ada.github.io/agents/docs/how-to/map.html#rows)"),
-        ("[a](docs/concepts)", "[a](https://ada.github.io/agents/docs/concepts/index.html)"),
+        ("[a](docs/how-to/evaluate.md#rows)", "[a](https://ada.github.io/agents/docs/how-to/evaluate.html#rows)"),
         ("[a](notebooks/analyst.ipynb)", "[a](https://ada.github.io/agents/notebooks/analyst.html)"),
         ("[a](LICENSE)", "[a](https://github.com/Ada/agents/blob/v1.2/LICENSE)"),
         ('<img src=".github/a.gif">', '<img src="https://raw.githubusercontent.com/Ada/agents/v1.2/.github/a.gif">'),
         ("[a](#b) [c](https://example.org)", "[a](#b) [c](https://example.org)"),
         ("```ipython\ntools[0](order)\n```", "```python\ntools[0](order)\n```"),
         ("Run this<!-- clone --> in a clone<!-- /clone -->.", "Run this."),
-        (
-            "## Graph it\n```mermaid\nflowchart LR\n```",
-            "## Graph it\n[See the graph on GitHub.](https://github.com/Ada/agents/blob/v1.2/README.md#graph-it)",
-        ),
     ],
 )
 def test_the_published_readme_needs_no_clone(written: str, published: str) -> None:

@@ -27,7 +27,7 @@ def _call(call, text):
     """Return a call with the origin that a view's text names. Views word the progress of an open call differently."""
     if call.status == "open" and call.origin in ("started", "ran again", "continued"):
         return Told("call", call.position)
-    found = _ORIGIN.search(text.replace("duplicate of a call", "already done"))  # the chat's words for one that failed
+    found = _ORIGIN.search(text.replace("✗ duplicate of a call", "✓ already done"))  # the chat, if it has failed
     return Told("call", call.position, found[1] if found else "ran")
 
 

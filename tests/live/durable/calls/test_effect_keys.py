@@ -243,7 +243,8 @@ def test_captured_values_are_arguments_except_for_the_owners_own_step(book):
         assert book.start(checkout, [("pay", 10), ("pay", 11)]).wait() == [10, 10]
     assert book.start(checkout, [("other", 10)]).wait() == [10]
     with pytest.raises(RunFailed, match="with other arguments"):
-        book.start(checkout, [("pay", 99)]).wait()
+        book.start(checkout, [("pay", 99)], run_id="refused").wait()
+    assert "✗ duplicate of a call" in book.get("refused").chat._repr_mimebundle_()["text/html"]
     book.release("pay:7")
     with pytest.raises(RunFailed, match="with other arguments"):
         book.start(checkout, [("deposit", 20), ("rest", 80)]).wait()
