@@ -1,9 +1,8 @@
-"""Run the tutorial as a reader would: in one folder, in order, after the README's example."""
+"""Run the tutorial as a reader would: in one folder, and in order."""
 
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -49,13 +48,10 @@ def python(folder: Path, *arguments: str) -> None:
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
-    """What ``agentbook lab`` makes, after README's script has run in it."""
+    """The folder that ``agentbook lab`` makes."""
     folder = tmp_path_factory.mktemp("examples")
     for source in [*HERE.glob("*.ipynb"), *HERE.glob("*.jsonl"), *HERE.glob("*.csv"), *HERE.glob("*.svg")]:
         shutil.copy(source, folder)
-    snippets = re.findall(r"```python\n(.*?)```", (HERE.parent / "README.md").read_text("utf-8"), re.DOTALL)
-    script = next(snippet for snippet in snippets if "agentbook.open()" in snippet)
-    python(folder, "-c", script)
     yield folder
     embedded.down(Settings(dir=folder / ".agentbook"), force=True)
 

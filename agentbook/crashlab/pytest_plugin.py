@@ -104,7 +104,7 @@ class _Notebooks:
         environment.setenv("AGENTBOOK_DIR", f"{folder}/store")
         environment.setenv("AGENTBOOK_SERVER_GRACE", "2")
         environment.setenv(FORCED, "recorded")
-        for name, value in OFFLINE.items():  # also over a real key, with which a cell outside of any block would pay
+        for name, value in OFFLINE.items():  # also over a real key, which a cell outside of any block would use
             environment.setenv(name, value)
         environment.delenv("GEMINI_API_KEY", raising=False)
         settings = Settings.from_environment()
