@@ -57,7 +57,7 @@ html_show_copyright = False
 html_domain_indices = html_use_index = False
 html_sourcelink_suffix = ""
 html_context = {"default_mode": "auto"}
-html_sidebars = {"docs/index": []}
+html_sidebars = {"docs/index": [], "README": []}
 html_theme_options = {
     "header_links_before_dropdown": 6,
     "navbar_align": "left",

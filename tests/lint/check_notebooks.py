@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from itertools import pairwise
 from pathlib import Path
 
 import nbformat
@@ -70,6 +71,15 @@ def test_it_holds_nothing_but_its_kernel_as_metadata(notebook):
     """A widget's state makes nbconvert pick the widget, load scripts, and drop the static timeline."""
     assert set(notebook.metadata) <= {"kernelspec", "language_info"}
     assert {key for cell in notebook.cells for key in cell.metadata} <= {"tags", "jupyter"}  # folded outputs
+
+
+def test_a_folded_answer_starts_with_a_heading(notebook):
+    """JupyterLab shows the first line of a folded output."""
+    for question, cell in pairwise(notebook.cells):
+        if "?**" in question.source and cell.metadata.get("jupyter", {}).get("outputs_hidden"):
+            first = cell.outputs[0]
+            is_card = first.output_type == "display_data"
+            assert is_card or first.get("text", "").partition("\n")[0].endswith(":"), cell.source
 
 
 def test_each_widget_is_followed_by_what_shows_without_it(notebook):
