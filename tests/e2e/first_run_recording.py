@@ -104,7 +104,7 @@ def test_record_the_first_cell(open_notebook):
     press_slowly(card.get_by_role("button", name="Kill the process"))
     press_slowly(card.get_by_role("button", name="Take over in another process"))
     expect(card.locator(".ab-top")).to_contain_text("finished")
-    expect(card.locator(".ab-replaying")).to_have_count(0)
+    card.evaluate("(card) => Promise.allSettled(card.getAnimations({ subtree: true }).map((each) => each.finished))")
     page.wait_for_timeout(1000)
 
     top = notebook.cell("%load_ext").bounding_box()["y"]
