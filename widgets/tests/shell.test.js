@@ -16,7 +16,7 @@ async function viewsAdded(views) {
   };
   const inner = { id: "one", views: {} };
   const model = Object.assign(new Model(), { get: () => "one" });
-  Object.assign(model.widget_manager, { restoredStatus: false, get_model: async () => inner });
+  Object.assign(model.widget_manager, { restoredStatus: false, has_model: () => true, get_model: async () => inner });
 
   keep(model);
   await passTime();

@@ -48,7 +48,7 @@ def test_each_answer_of_the_quiz_names_a_cell_of_the_durability_track():
     asked, answers = (re.split(r"^\d+\. ", page, flags=re.MULTILINE)[1:] for page in pages)
     assert len(asked) == len(answers) == 10
     for answer in answers:
-        cited = re.findall(r'\[Notebook (1\d), "(.*?)"\]\(\.\./(notebooks/\1_\w+\.ipynb)#', answer)
+        cited = re.findall(r'\[Notebook (1\d), "(.*?)"\]\(\.\./\.\./(notebooks/\1_\w+\.ipynb)#', answer)
         assert cited, answer
         for _, heading, name in cited:
             cells = nbformat.read(ROOT / name, as_version=4).cells
