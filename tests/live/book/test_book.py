@@ -236,7 +236,7 @@ def public(kind):
 def test_the_table_of_calls_is_complete(book):
     calls = Calls(book, book.start(greeter(), "hi"))
     # These read only local state, and never block.
-    immediate = {"status", "redact", "settings", "key", "core", "last_run"}
+    immediate = {"status", "redact", "settings", "key", "core", "last_run", "url_file"}
     awaited = {"amap", "astart", "aevaluate", "run", "once"}
     assert public(book) - immediate - awaited == set(calls.book)
     assert public(Run) - {"stream"} == set(calls.run), "a stream is iterated by whoever awaits"
