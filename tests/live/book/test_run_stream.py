@@ -172,11 +172,12 @@ async def test_late_tokens_of_a_fenced_holder_are_dropped(book):
             book.attach("taken", force=True)
         if event.kind == "token" and event.text == "holder 1 ":
             # The old holder keeps streaming before the new one starts.
-            late = said[0].model_copy(update={"at": 9, "text": "late"})
+            first = next(preview for preview in said if preview.text == "holder 0 ")
+            late = first.model_copy(update={"at": 9, "text": "late"})
             book.core.service.submit(book.core.connection.send(subject.replace("*", "agent"), late.encode())).result(
                 DEADLINE
             )
-            await asyncio.to_thread(wait_until, lambda: said[-1].text == "late")
+            await asyncio.to_thread(wait_until, lambda: any(preview.text == "late" for preview in said))
             gates[1].opened.set()
     gates[0].opened.set()
     assert "".join(event.text for event in told if event.kind == "token") == "holder 0 holder 1 "
