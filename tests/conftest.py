@@ -35,7 +35,7 @@ from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.client.streams import layout
 from agentbook.jetstream.server import embedded
 
-pytest_plugins = ["agentbook.testing", "support.async_hangs", "pytester"]
+pytest_plugins = ["agentbook.testing", "support.async_hangs", "support.time_limits", "pytester"]
 pytest.register_assert_rewrite("support.bank_programs", "support.journal_records", "support.journal_scenarios")
 
 STARTUP = Path(__file__).with_name("startup")
