@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.deadlines import DEADLINE
 from support.processes import environment
 from support.tiers import slow
 
@@ -16,6 +17,8 @@ ROOT = Path(__file__).parents[3]
 EXAMPLE = ROOT / "notebooks/support_agent"
 PAGE = (ROOT / "docs/how-to/support-agent.md").read_text("utf-8")
 PYTEST = ("-m", "pytest", "-qx", "--color=no")
+
+pytestmark = pytest.mark.timeout(5 * DEADLINE)  # a test here runs a whole pytest session, or dozens of trials
 
 
 @pytest.fixture
