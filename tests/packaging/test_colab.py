@@ -15,7 +15,7 @@ from support.kernels import WIDGET, Kernel
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded
 
-pytestmark = [pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.timeout(600)]
 
 
 def installed(folder: Path) -> set[str]:

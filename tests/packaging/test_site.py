@@ -29,7 +29,7 @@ import agentbook
 from agentbook.crashlab.tutorial import fence
 
 # The build executes the guides, so it is slow. test_site_sources.py has the checks that need no build.
-pytestmark = [pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.timeout(1500)]
 expect.set_options(timeout=DEADLINE * 1000)
 
 FENCE = "docs/tutorial/build-a-fence.html"

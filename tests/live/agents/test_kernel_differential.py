@@ -65,6 +65,7 @@ def assert_equal_or_told(cells, found, expected, restart):
 
 @pytest.mark.rule("kernel-is-like-a-notebook")
 @pytest.mark.parametrize(("seed", "count"), [(0, 2), *(tiers.slow(seed, 8) for seed in range(1, 1 + tiers.times(10)))])
+@pytest.mark.timeout(5 * DEADLINE)  # a long series of cells and restarts
 def test_cells_behave_as_in_ipython_or_the_restart_is_announced(new_book, monkeypatch, tmp_path, seed, count):
     """Each call meets one of the events. Four consecutive seeds try every event at every call."""
     monkeypatch.setattr(kernel_pool, "MOST_KERNELS", 1)

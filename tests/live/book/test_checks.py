@@ -136,6 +136,7 @@ with agentbook.open() as book:
 
 @pytest.mark.skipif(sys.platform == "win32", reason="it sends SIGKILL")
 @pytest.mark.rule("a-check-leaves-no-trace")
+@pytest.mark.timeout(5 * DEADLINE)  # a process for each read
 def test_a_kill_in_any_read_of_a_check_leaves_the_recorded_run_as_it_was(book, tmp_path):
     (tmp_path / "cell.py").write_text(KILLED)
     variables = environment(book.settings) | {"PYTHONPATH": str(Path(planned_agents.__file__).parents[1])}

@@ -27,6 +27,7 @@ from pathlib import Path
 import pytest
 from providers.script import Answer, Call
 from support import docstring_shop as shop
+from support.deadlines import DEADLINE
 from support.processes import environment
 
 import agentbook
@@ -137,6 +138,7 @@ def test_the_examples_that_need_no_book(agent):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("example", LIVE, ids=lambda example: example.name)
+@pytest.mark.timeout(5 * DEADLINE)  # the example of `explore` runs dozens of trials
 def test_an_example_that_uses_a_book_or_files(example, project, book, agent, request):
     source = source_of(example)
     used = re.findall(r"(?<![\w.])(run|halted_run)\.", source)

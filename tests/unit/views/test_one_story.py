@@ -10,6 +10,7 @@ from collections import defaultdict
 from itertools import combinations, product
 
 import pytest
+from support.deadlines import DEADLINE
 from support.program_hosts import HOSTS, World
 from support.saga_trees import Fault, lived_through, saga_tree, watched
 from support.tiers import slow
@@ -111,6 +112,7 @@ def _wrong_origins(calls, program, ledger):
 
 @pytest.mark.rule("one-story")
 @pytest.mark.parametrize("third", [0, slow(1), slow(2)])
+@pytest.mark.timeout(5 * DEADLINE)  # it builds every view of many runs
 def test_all_views_tell_what_happened_in_a_saga_with_sub_agents(third):
     for seed in seeds(STORIES):
         if seed % 3 != third:

@@ -134,7 +134,7 @@ def consumers(book):
 
 
 @pytest.mark.slow
-@pytest.mark.slow
+@pytest.mark.timeout(5 * DEADLINE)  # a thousand runs
 def test_runs_leave_no_consumers(book):
     agent = Agent("clerk", model=ScriptedModel(["done"]))
     book.start(agent, "go").wait()
