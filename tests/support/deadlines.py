@@ -4,6 +4,7 @@ DEADLINE = 120
 """Seconds after which a wait counts as a hang. It equals pytest's `timeout`, so a wait that expires fails its test.
 
 pytest can interrupt only the main thread. Pass this to a wait that may run in another thread or process.
+In a test with a larger limit, an expired wait does not fail by itself, so assert its result.
 """
 
 NEVER = 3600

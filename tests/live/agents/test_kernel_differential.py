@@ -37,7 +37,7 @@ class Model:
     async def respond(self, request):
         if request.replies == self.pause_at and request.messages[0].content == "go":
             self.paused.set()
-            await asyncio.to_thread(self.resumed.wait, DEADLINE)
+            assert await asyncio.to_thread(self.resumed.wait, DEADLINE)
         cells = self.cells if request.messages[0].content == "go" else ["1"]
         if request.replies < len(cells):
             return ToolCall("python", {"code": cells[request.replies]})

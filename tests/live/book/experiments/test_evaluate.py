@@ -148,7 +148,7 @@ LIMIT = 8 if EXHAUSTIVE else 2
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(5 * DEADLINE)  # a large evaluation, in a series of processes
+@pytest.mark.timeout((10 if EXHAUSTIVE else 5) * DEADLINE)  # a large evaluation, in a series of processes
 def test_a_killed_evaluation_reports_each_case_once_and_repeats_only_the_requests_in_flight(settings, tmp_path):
     log = tmp_path / "requests"
     log.touch()
