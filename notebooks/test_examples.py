@@ -11,14 +11,14 @@ from pathlib import Path
 import nbformat
 import pytest
 from support.deadlines import DEADLINE, NEVER
-from support.tiers import EXHAUSTIVE, slow
+from support.tiers import EXHAUSTIVE
 
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded
 
 HERE = Path(__file__).parent
 NBVAL = [
-    # The saved outputs are from the locked versions. In `make soak NAME=lowest`, cells only have to run without errors.
+    # The saved outputs are from the locked versions. In `make soak NAME=versions`, cells only have to run without errors.
     "--nbval-lax" if os.environ.get("AGENTBOOK_IGNORE_OUTPUTS") else "--nbval",
     "--nbval-current-env",
     f"--nbval-cell-timeout={DEADLINE}",
@@ -26,7 +26,7 @@ NBVAL = [
 ]
 NAMES = sorted(path.name for path in HERE.glob("*.ipynb"))
 ONCE = [(name, "once") for name in NAMES]
-TWICE = [slow(name, "twice") for name in NAMES if EXHAUSTIVE or name.startswith("00_")]
+TWICE = [(name, "twice") for name in NAMES if EXHAUSTIVE or name.startswith("00_")]
 """These execute their cells twice in one kernel."""
 
 
@@ -56,7 +56,6 @@ def folder(tmp_path_factory):
     embedded.down(Settings(dir=folder / ".agentbook"), force=True)
 
 
-@pytest.mark.timeout(5 * DEADLINE)  # each cell has its own deadline
 @pytest.mark.rule("a-started-call-outlives-the-fence")  # notebook 12 asserts it
 @pytest.mark.parametrize(("name", "how_often"), [*ONCE, *TWICE])
 def test_run_all_shows_what_is_saved(folder, name, how_often):

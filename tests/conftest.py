@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import os
-import random
 import re
 import runpy
 import shutil
@@ -12,7 +11,6 @@ import signal
 import subprocess
 import sys
 import threading
-from collections import defaultdict
 from contextlib import ExitStack
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -21,24 +19,24 @@ from pathlib import Path
 import hypothesis
 import pytest
 from hypothesis.internal.conjecture import providers as choice_providers
-from providers.server import ModelServer
-from support import tiers
 from support.deadlines import DEADLINE, NEVER
 from support.nats_servers import NatsServer
+from support.providers.server import ModelServer
 
 from agentbook.base.clock import SettableClock
 from agentbook.base.settings import Settings
 from agentbook.book import open as open_book
+from agentbook.crashlab.processes import HolderProcess, TwoHolders
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.runs.engine import Engine
 from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.client.streams import layout
 from agentbook.jetstream.server import embedded
 
-pytest_plugins = ["agentbook.testing", "support.async_hangs", "support.time_limits", "pytester"]
+pytest_plugins = ["agentbook.testing", "support.async_hangs", "support.scheduling", "support.tiers", "pytester"]
 pytest.register_assert_rewrite("support.bank_programs", "support.journal_records", "support.journal_scenarios")
 
-STARTUP = Path(__file__).with_name("startup")
+STARTUP = Path(__file__).parent / "support/startup"
 runpy.run_path(str(STARTUP / "sitecustomize.py"))
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(STARTUP)]))
 
@@ -53,44 +51,6 @@ hypothesis.settings.load_profile("repeatable")
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # As where a shell begins the tests in its background: the processes that tests interrupt would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
-def pytest_generate_tests(metafunc):
-    tiers.refuse_slow_rule(metafunc.definition)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems(config, items):
-    tiers.mark_slow(items)
-    tiers.mark_exhaustive(items)
-    _extend_browser_timeouts(items)
-    yield  # pytest applies -m and -k
-    if hasattr(config, "workerinput"):
-        _interleave_folders(config, items)
-
-
-def _extend_browser_timeouts(items):
-    """A browser test is a long series of waits, each with its own deadline. Their sum does not indicate a hang."""
-    for item in items:
-        if "browser" in getattr(item, "fixturenames", ()) and item.get_closest_marker("timeout") is None:
-            item.add_marker(pytest.mark.timeout(5 * DEADLINE))
-
-
-def _interleave_folders(config, items):
-    """Order the files so that parallel workers keep both cores busy until the end.
-
-    Each folder is spread over the run, so that tests that wait overlap with tests that compute. The last fifth has only
-    the short files of `unit` and `live`, so that no worker is left running a long one alone.
-    """
-    folders = defaultdict(list)
-    for path in sorted({item.path for item in items}):
-        folders[path.relative_to(config.rootpath).parts[1]].append(path)
-    start = {
-        path: number / len(paths) * (1.0 if folder in ("unit", "live") else 0.8)
-        for folder, paths in folders.items()
-        for number, path in enumerate(paths)
-    }
-    items.sort(key=lambda item: (start[item.path], item.path))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -110,6 +70,15 @@ def _no_periodic_repair():
     """Keep the engines of this process from hiding a lost timer or task, by repairing its run before the deadline."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(Engine.__init__.__kwdefaults__, "reconcile_every", NEVER)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _patient_process_waits():
+    """Make `DEADLINE` the default timeout of crashlab's waits. Their own defaults suit a user, not a busy machine."""
+    with pytest.MonkeyPatch.context() as patch:
+        for wait in (HolderProcess.wait, HolderProcess.wait_stalled, HolderProcess.wait_changed, TwoHolders.wake):
+            patch.setattr(wait, "__defaults__", (DEADLINE,))
         yield
 
 
@@ -284,12 +253,6 @@ def intercept():
     set_answering(Answering())
 
 
-def pytest_terminal_summary(terminalreporter, exitstatus):
-    """Explain an empty run, for which parallel workers give no reason."""
-    if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
-        terminalreporter.line("No test matches. The tests may be in the other tier: `make test` or `make test-slow`.")
-
-
 def pytest_runtest_setup(item):
     if sys.platform == "win32" and item.get_closest_marker("posix"):
         pytest.skip("not on Windows")
@@ -321,8 +284,4 @@ def pytest_runtest_makereport(item, call):
 def pytest_make_collect_report(collector):
     report = yield
     _refuse(report)
-    if isinstance(collector, pytest.Directory) and hasattr(collector.config, "workerinput"):
-        # In a new environment, workers that import in the same order would each compile every module. This way they
-        # find each other's bytecode. `_interleave_folders` restores a common order.
-        random.Random(collector.config.workerinput["workerid"]).shuffle(report.result)
     return report

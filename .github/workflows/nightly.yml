@@ -20,32 +20,26 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: .ci/run
+        env:
+          SAMPLE_SEED: ${{ github.run_number }}  # three nights run every case of the sampled matrices
   soak:
     runs-on: ubuntu-latest
-    timeout-minutes: 150
+    timeout-minutes: 240
     strategy:
       fail-fast: false
       matrix:
         job:
-          - sudo AGENTBOOK_REQUIRE=root "PATH=$PATH" make chaos MINUTES=120
-          - sudo AGENTBOOK_REQUIRE=root "PATH=$PATH" make soak NAME=bad-days
-          - make chaos MINUTES=20 CLUSTER=1
+          - sudo AGENTBOOK_REQUIRE=root "PATH=$PATH" make soak NAME=chaos MINUTES=120
+          - make soak NAME=chaos MINUTES=20 CLUSTER=1
+          - sudo AGENTBOOK_REQUIRE=root "PATH=$PATH" make soak NAME=outages
           - make soak NAME=races
           - make soak NAME=races CLUSTER=1
-          - make soak NAME=effect-keys
-          - make soak NAME=effect-keys CLUSTER=1
-          - sudo apt-get update && sudo apt-get install -y spin && make soak NAME=effect-keys-model
-          - make soak NAME=topology
-          - make soak NAME=random-examples
-          - make soak NAME=programs
-          - make soak NAME=differential
-          - make soak NAME=state-histories
-          - sudo apt-get update && sudo apt-get install -y golang-go golang-golang-x-mod-dev && make soak NAME=proofs-interop
-          - make soak NAME=leaks
-          - make soak NAME=pydantic-ai-kills
-          - make soak NAME=pydantic-ai-examples
+          - sudo apt-get update && sudo apt-get install -y spin && make soak NAME=model-check
+          - make soak NAME=generated
+          - make soak NAME=endurance
+          - sudo apt-get update && sudo apt-get install -y golang-go golang-golang-x-mod-dev prometheus && make soak NAME=interop
           - make guards
-          - make soak NAME=kernels
+          - make test ARGS=tests/tools/bench  # checks that the benchmarks still run
           - make notebooks  # executes every notebook with nbconvert
           # Root can simulate a power cut on a mounted disk image.
           - sudo AGENTBOOK_REQUIRE=root "PATH=$PATH" make soak NAME=exhaustive

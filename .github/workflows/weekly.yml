@@ -10,11 +10,11 @@ permissions:
 jobs:
   soak:
     runs-on: ubuntu-latest
-    timeout-minutes: 45
+    timeout-minutes: 150
     strategy:
       fail-fast: false
       matrix:
-        name: [newest, lowest, crewai, libraries, library-edits, library-conversations, library-kills, library-examples, front-ends]
+        name: [versions, libraries, examples, front-ends]
     env:
       AGENTBOOK_REQUIRE: browser,node
     steps:
@@ -22,8 +22,5 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
-      - run: make soak NAME=library-locks ARGS=--upgrade
-        if: startsWith(matrix.name, 'librar') || matrix.name == 'crewai'
-      - run: make soak NAME=front-end-lock ARGS=--upgrade
-        if: matrix.name == 'front-ends'
+      - run: make lock ARGS=--upgrade
       - run: make soak NAME=${{ matrix.name }}

@@ -102,7 +102,7 @@ def javascript_worker(route, watch, variables):
     with Proxy(route, watch) as proxy:
         threading.Thread(target=proxy.serve_forever, args=(0.05,), daemon=True).start()
         variables = os.environ | variables | {"GATEWAY": f"http://127.0.0.1:{proxy.server_port}"}
-        command = ["node", ROOT / "tests/agents/billing.mjs"]
+        command = ["node", ROOT / "tests/support/agents/billing.mjs"]
         try:
             with HolderProcess(subprocess.Popen(command, env=variables, stdin=subprocess.PIPE)) as worker:
                 yield worker, proxy

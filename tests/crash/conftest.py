@@ -6,7 +6,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 
 import pytest
-from agents import fleet
+from support.agents import fleet
 
 from agentbook import crashlab
 from agentbook.crashlab import Fault

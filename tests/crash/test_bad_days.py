@@ -1,4 +1,4 @@
-"""The days of `make soak NAME=bad-days`, with few runs and short deadlines, side by side."""
+"""The days of `make soak NAME=outages`, with few runs and short deadlines, side by side."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
-from crash.bad_days import Day, play
-from crash.outages import NO_ROOT, OF_THE_DISK, can_isolate
+from soak.faults.bad_days import Day, play
+from soak.faults.outages import NO_ROOT, OF_THE_DISK, can_isolate
 
 short = partial(Day, seconds=8, deadline=5, runs=10)
 DAYS = [

@@ -14,7 +14,6 @@ from contextlib import ExitStack
 from dataclasses import replace
 
 import pytest
-from agents import billing
 from crash.bridge import POINTS, Passing, gateway_process, javascript_worker
 from crash.cells import (
     TURNS,
@@ -29,11 +28,12 @@ from crash.cells import (
     look,
     prove_inside,
 )
-from crash.side_by_side import beginning, cell
+from support.agents import billing
 from support.deadlines import DEADLINE
 from support.gateways import Gateway
 from support.prerequisites import require_node
 from support.processes import wait_until
+from support.side_by_side import beginning, cell
 from support.tiers import EXHAUSTIVE
 
 from agentbook import crashlab
@@ -120,7 +120,7 @@ class Order(ExitStack):
     def python(self, fault: Fault | None = None):
         settings = self.place.settings
         return self.enter_context(
-            crashlab.holder("agents.billing:agent", settings=settings, fault=fault, environment=self.variables)
+            crashlab.holder("support.agents.billing:agent", settings=settings, fault=fault, environment=self.variables)
         )
 
     def stopped_at(self, failpoint: str, turn: int):

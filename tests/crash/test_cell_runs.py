@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from dataclasses import asdict
 
 import pytest
-from agents import cells
-from agents.ledger import Ledger
+from support.agents import cells
+from support.agents.ledger import Ledger
 from support.deadlines import DEADLINE
 from support.processes import wait_until
 
@@ -45,7 +45,7 @@ def victim(book, run, fault):
     """A process that runs the cell, and what strikes it."""
     settings = {**asdict(book.settings), "dir": str(book.settings.dir.absolute())}
     order = json.dumps({"settings": settings, "run": run, "fault": asdict(fault)})
-    process = fork(dict(os.environ), "agents.cells")
+    process = fork(dict(os.environ), "support.agents.cells")
     process.stdin.write(f"{order}\n".encode())
     process.stdin.flush()
     with HolderProcess(process) as child:

@@ -1,15 +1,13 @@
-"""A short storm: a fleet whose members and server are killed, stopped and begun again while it works (`make chaos`)."""
+"""A short storm: a fleet whose members and server are killed, stopped and begun again while it works (`make soak NAME=chaos`)."""
 
 from __future__ import annotations
 
 import itertools
 import random
 
-import pytest
-from crash.chaos.blows import blows
-from crash.chaos.storm import storm
-from crash.chaos.weather import Weather
-from support.deadlines import DEADLINE
+from soak.faults.chaos.blows import blows
+from soak.faults.chaos.storm import storm
+from soak.faults.chaos.weather import Weather
 
 
 def test_a_seed_is_a_schedule():
@@ -17,10 +15,9 @@ def test_a_seed_is_a_schedule():
     assert first == again != other
 
 
-@pytest.mark.timeout(3 * DEADLINE)  # the storm alone may take 120 seconds
 def test_a_fleet_that_is_struck_at_random_ends_every_run_as_if_nothing_had_happened(tmp_path):
     seed = random.SystemRandom().randrange(1_000_000)
-    print(f"make chaos SEED={seed} begins the same storm")
+    print(f"make soak NAME=chaos SEED={seed} begins the same storm")
     report = storm(Weather(seed, runs=40, seconds=120), tmp_path)
     print(report.line())
     assert report.violations == []

@@ -8,11 +8,11 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from crash.side_by_side import beginning, cell
 from support.clock_jumps import WORKS, set_clock
 from support.deadlines import DEADLINE
 from support.nats_servers import NatsServer
 from support.processes import environment, python, wait_until
+from support.side_by_side import beginning, cell
 
 import agentbook
 from agentbook import workflow

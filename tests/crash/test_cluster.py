@@ -10,7 +10,7 @@ import time
 from urllib.request import urlopen
 
 import pytest
-from crash.races import race
+from soak.faults.races import race
 from support.deadlines import DEADLINE
 from support.nats_servers import Cluster, deadlines_expire
 from support.processes import wait_until

@@ -8,11 +8,8 @@ from dataclasses import replace
 
 import pytest
 from support import tiers
-from support.deadlines import DEADLINE
 from support.edited_notebooks import ONLY_READS, PAYS_IF_ODD, SEES_ITS_PAYMENT, Source, User, UserOfVsCode
 from support.kernels import Kernel
-
-pytestmark = pytest.mark.timeout(5 * DEADLINE)  # a long series of waits, each with its own deadline
 
 STEPS = 10
 COUNT = int(os.environ.get("EDITED_NOTEBOOKS") or tiers.times(15))

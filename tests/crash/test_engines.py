@@ -10,11 +10,11 @@ import signal
 from collections import Counter
 
 import pytest
-from agents import fleet
-from crash.side_by_side import beginning, cell
+from support.agents import fleet
 from support.deadlines import DEADLINE
 from support.fleet_runs import Standing, at_rest, events, standing, start
 from support.processes import wait_until
+from support.side_by_side import beginning, cell
 
 from agentbook.durable.journal.records import Claim
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from agents import planted_bugs
-from agents.planted_bugs import BUGS, clerk, payments, plain, transfer
+from support.agents import planted_bugs
+from support.agents.planted_bugs import BUGS, clerk, payments, plain, transfer
 from support.stateful_agents import note_taker
 from support.tiers import EXHAUSTIVE
 

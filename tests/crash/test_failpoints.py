@@ -6,10 +6,10 @@ Turns have theirs in `test_matrix.py`, engines in `test_engines.py`.
 from __future__ import annotations
 
 import pytest
-from agents import fleet, stormy
-from crash.side_by_side import beginning, cell
+from support.agents import fleet, stormy
 from support.deadlines import DEADLINE
 from support.processes import wait_until
+from support.side_by_side import beginning, cell
 
 from agentbook import SagaAborted
 from agentbook.base import system
@@ -122,7 +122,7 @@ SALE = [
 @pytest.mark.parametrize("kind", ["crash", "stall"])
 @pytest.mark.parametrize("nth", range(1, len(SALE) + 1), ids=lambda nth: f"{nth}-{SALE[nth - 1]}")
 def test_what_stands_around_waits_is_left_once_though_a_worker_stops_before_within_and_after_them(place, nth, kind):
-    with place.fleet(("agents.fleet:seller",)) as (reader, member, ledger):
+    with place.fleet(("support.agents.fleet:seller",)) as (reader, member, ledger):
         member("engine")
         victim = member("worker", "after_append", nth, kind)
         reader.core.service.call(reader._starter.create, first_snapshot(fleet.seller, "r", "r", book=reader.core.id))
@@ -168,7 +168,7 @@ def test_what_stands_around_waits_is_left_once_though_a_worker_stops_before_with
 @cell
 @pytest.mark.parametrize("ended", ["completed", "cancelled"])
 def test_a_holder_that_wakes_up_in_an_ended_run_leaves_its_code_unless_nobody_else_has_had_it(place, ended):
-    with place.fleet(("agents.fleet:dozer",)) as (reader, member, ledger):
+    with place.fleet(("support.agents.fleet:dozer",)) as (reader, member, ledger):
         member("engine")
         victim = member("worker")
         reader.core.service.call(reader._starter.create, first_snapshot(fleet.dozer, "r", "r", book=reader.core.id))

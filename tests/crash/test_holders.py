@@ -5,8 +5,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 import pytest
-from agents import billing, dying, held
-from agents.ledger import Ledger
+from support.agents import billing, dying, held
+from support.agents.ledger import Ledger
 from support.bank_programs import short_message
 from support.deadlines import DEADLINE, NEVER
 from support.fleet_runs import attacher
@@ -30,7 +30,7 @@ def claims(run):
 def holder_of_r(settings):
     # With one slot and no engine, a stalled holder has no open fetch that could receive its successor's messages.
     settings = replace(settings, concurrency=1)
-    return crashlab.holder("agents.held:agent", engine=False, settings=settings, start="r", input="hi")
+    return crashlab.holder("support.agents.held:agent", engine=False, settings=settings, start="r", input="hi")
 
 
 @pytest.fixture
@@ -99,7 +99,9 @@ def test_a_stalled_holder_is_viewed_and_force_fences_it_and_it_wakes_to_nothing(
 def test_a_dead_holder_is_replaced_by_attach_without_waiting_for_the_ack_wait(new_book, ledger):
     book = new_book(ack_wait=NEVER)
     fault = Fault("inside_tool", tool="notify")
-    with crashlab.holder("agents.billing:agent", settings=book.settings, fault=fault, start="r", input="hi") as child:
+    with crashlab.holder(
+        "support.agents.billing:agent", settings=book.settings, fault=fault, start="r", input="hi"
+    ) as child:
         assert child.wait(DEADLINE) == system.KILLED
     book.register(billing.agent)
     assert book.attach("r").wait() == billing.ANSWER
@@ -124,7 +126,9 @@ def test_of_five_processes_that_attach_at_once_one_takes_the_run_and_the_others_
     # A long ack wait: nothing but their attaching brings the run back.
     book = new_book(ack_wait=NEVER)
     fault = Fault("inside_tool", tool="refund")
-    with crashlab.holder("agents.billing:agent", settings=book.settings, fault=fault, start="r", input="hi") as child:
+    with crashlab.holder(
+        "support.agents.billing:agent", settings=book.settings, fault=fault, start="r", input="hi"
+    ) as child:
         assert child.wait(DEADLINE) == system.KILLED
     run = book.get("r")
     before = claims(run)
@@ -144,7 +148,7 @@ def test_a_tool_that_takes_its_process_down_each_time_halts_at_the_restart_limit
     deaths = 0
     start = "r"
     while True:
-        with crashlab.holder(f"agents.dying:{top}", settings=book.settings, start=start, input="hi") as child:
+        with crashlab.holder(f"support.agents.dying:{top}", settings=book.settings, start=start, input="hi") as child:
             start = None
             wait_until(lambda child=child: child.process.poll() is not None or _halted(book))
             if child.process.poll() is None:
@@ -162,7 +166,7 @@ def _halted(book):
 
 @pytest.mark.rule("at-most-once")
 def test_a_process_that_dies_inside_an_unsafe_tool_after_its_effect_is_not_started_again(book, ledger):
-    with crashlab.holder("agents.dying:payer", settings=book.settings, start="r", input="hi") as child:
+    with crashlab.holder("support.agents.dying:payer", settings=book.settings, start="r", input="hi") as child:
         assert child.wait(DEADLINE) == dying.CODE
     book.register(dying.payer)
     assert book.attach("r").wait() == "told"

@@ -6,7 +6,7 @@ import asyncio
 import random
 
 import pytest
-from agents import fleet
+from support.agents import fleet
 from support.deadlines import DEADLINE
 from support.processes import wait_until
 

@@ -9,8 +9,8 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from agents import billing
-from agents.ledger import Ledger
+from support.agents import billing
+from support.agents.ledger import Ledger
 from support.deadlines import NEVER
 from support.processes import wait_until
 

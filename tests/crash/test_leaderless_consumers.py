@@ -39,7 +39,6 @@ async def queued(connection, kind):
     return [delivery.data for delivery in deliveries]
 
 
-@pytest.mark.timeout(300)  # Three rounds of real elections.
 def test_several_books_replace_every_kind_of_leaderless_consumer_and_lose_no_task(cluster, caplog):
     paid = []
     notified = set()

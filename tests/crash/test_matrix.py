@@ -14,7 +14,6 @@ import signal
 from contextlib import suppress
 
 import pytest
-from agents import billing, trip
 from crash.cells import (
     TURNS,
     Gates,
@@ -26,9 +25,10 @@ from crash.cells import (
     look,
     prove_inside,
 )
-from crash.side_by_side import Place, beginning, cell
+from support.agents import billing, trip
 from support.deadlines import DEADLINE
 from support.processes import wait_until
+from support.side_by_side import Place, beginning, cell
 
 from agentbook import RunHalted, crashlab
 from agentbook.base.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS, set_hook
@@ -70,7 +70,7 @@ class Order:
     def victim(self, failpoint: str, kind: str = "crash", iteration: int = -1):
         """The process that starts the run, and to which the fault happens."""
         return crashlab.holder(
-            "agents.billing:agent",
+            "support.agents.billing:agent",
             settings=self.place.settings,
             fault=Fault(failpoint, kind, iteration=iteration),
             start=self.id,
@@ -145,7 +145,7 @@ TRIP_POINTS = {"after_append": 17, "inside_step": 7, "inside_undo": 2}
 def test_the_recovery_of_parallel_steps_and_a_saga_is_as_predicted(place, failpoint, nth):
     order = Order(place)
     fault = Fault(failpoint, nth=nth)
-    with crashlab.holder("agents.trip:trip", settings=place.settings, fault=fault, start=order.id) as child:
+    with crashlab.holder("support.agents.trip:trip", settings=place.settings, fault=fault, start=order.id) as child:
         assert child.wait(DEADLINE) == -signal.SIGKILL
     before = order.look()
 

@@ -7,8 +7,7 @@ from contextlib import ExitStack, aclosing
 
 import psutil
 import pytest
-from support import tiers
-from support.deadlines import DEADLINE, NEVER
+from support.deadlines import NEVER
 from support.nats_servers import LinkedCluster
 from support.processes import suspend, wait_until
 
@@ -47,14 +46,13 @@ async def follow_until(connection, run, text):
 
 
 @pytest.mark.rule("clients-leave-a-cut-off-server")
-@pytest.mark.timeout(3 * DEADLINE)  # Several real elections.
 @pytest.mark.parametrize(
     ("role", "routes"),
     [
         ("follower", "closed"),
-        tiers.slow("follower", "silent"),
-        tiers.slow("leader", "closed"),
-        tiers.slow("leader", "silent"),
+        ("follower", "silent"),
+        ("leader", "closed"),
+        ("leader", "silent"),
     ],
 )
 def test_workers_waiters_and_views_leave_a_server_that_is_cut_off(cluster, role, routes):
@@ -94,7 +92,6 @@ def test_workers_waiters_and_views_leave_a_server_that_is_cut_off(cluster, role,
         assert paid == [run.id]
 
 
-@pytest.mark.timeout(2 * DEADLINE)
 @pytest.mark.parametrize("peers", ["cut off", "frozen"])
 def test_without_a_majority_a_book_tries_the_servers_slowly_and_stays_unhealthy(cluster, peers):
     with agentbook.open(cluster.url(), settings=SETTINGS) as book:

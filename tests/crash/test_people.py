@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 
 import pytest
-from agents import clerks
+from support.agents import clerks
 from support.deadlines import DEADLINE
 from support.processes import wait_until
 
@@ -35,7 +35,7 @@ def work(new_book, fleet_ledger):
 
         def begin(*fault):
             fault = Fault(fault[0], "crash", nth=fault[1], tool=fault[2]) if fault else None
-            served = ("agents.clerks:sender", "agents.clerks:charger")
+            served = ("support.agents.clerks:sender", "support.agents.clerks:charger")
             return processes.enter_context(crashlab.holder(*served, settings=book.settings, fault=fault))
 
         yield book, begin

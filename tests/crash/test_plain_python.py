@@ -7,8 +7,8 @@ import random
 from contextlib import suppress
 from dataclasses import replace
 
-from agents.ledger import Ledger
-from agents.made_up import half, made_up
+from support.agents.ledger import Ledger
+from support.agents.made_up import half, made_up
 from support.made_up_programs import a_program
 from support.tiers import EXHAUSTIVE
 
@@ -67,7 +67,9 @@ def test_programs_whose_processes_are_killed_everywhere_end_as_if_nothing_had_ha
             struck += 1
             place = rng.choice(list(PLACES))
             fault = Fault(place, nth=rng.randint(1, PLACES[place])) if struck <= KILLS else None
-            with crashlab.holder("agents.made_up:made_up", engine=False, settings=settings, fault=fault) as child:
+            with crashlab.holder(
+                "support.agents.made_up:made_up", engine=False, settings=settings, fault=fault
+            ) as child:
                 while child.wait_changed(0.2) == "running" and goes_on():
                     for each in book.pending():
                         if each.mismatch is not None:

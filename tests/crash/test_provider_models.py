@@ -6,12 +6,12 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 
 import pytest
-from agents import provided
-from agents.ledger import Ledger
-from agents.program import SLOW_TO_LOAD
-from crash import pydantic_ai_kills
-from providers.script import Answer, Call, Held, Refusal
+from soak.faults import pydantic_ai_kills
+from support.agents import provided
+from support.agents.ledger import Ledger
+from support.agents.program import SLOW_TO_LOAD
 from support.deadlines import DEADLINE
+from support.providers.script import Answer, Call, Held, Refusal
 
 from agentbook import crashlab
 from agentbook.agents.worker import agent_loop
@@ -44,7 +44,7 @@ def ledger(server, tmp_path):
 
 def victim(settings, run, fault=None, agent="agent", engine=True, **environment):
     return crashlab.holder(
-        f"agents.provided:{agent}",
+        f"support.agents.provided:{agent}",
         settings=settings,
         fault=fault,
         start=run,

@@ -7,7 +7,7 @@ from collections import Counter
 from contextlib import suppress
 
 import pytest
-from agents import sagas
+from support.agents import sagas
 from support.deadlines import DEADLINE
 from support.tiers import EXHAUSTIVE
 
@@ -37,7 +37,7 @@ def start(book, code, name):
 def dies_at_write(book, kind, run, nth):
     """A worker that is killed right after its nth write; False if the run ended before that."""
     with crashlab.holder(
-        f"agents.sagas:{kind}", engine=False, settings=book.settings, fault=Fault("after_append", nth=nth)
+        f"support.agents.sagas:{kind}", engine=False, settings=book.settings, fault=Fault("after_append", nth=nth)
     ) as victim:
         while victim.process.poll() is None:
             if run.info.ended is not None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from agents import sagas
+from support.agents import sagas
 from support.deadlines import DEADLINE
 
 from agentbook import SagaAborted, crashlab
@@ -23,7 +23,7 @@ def start(book, name):
 
 
 def child(book, name, fault=None):
-    return crashlab.holder(f"agents.sagas:{name}", settings=book.settings, fault=fault)
+    return crashlab.holder(f"support.agents.sagas:{name}", settings=book.settings, fault=fault)
 
 
 def told(run, kind):

@@ -4,7 +4,7 @@ import threading
 import time
 
 import pytest
-from agents.ledger import Ledger
+from support.agents.ledger import Ledger
 from support.deadlines import DEADLINE, NEVER
 from support.processes import alive, wait_until
 
@@ -67,8 +67,8 @@ def test_the_supervisor_brings_a_killed_server_back_and_the_turn_goes_on(folder,
 
 def test_two_processes_in_one_folder_share_a_server_which_outlives_both_by_the_grace(folder):
     with (
-        crashlab.holder("agents.billing:agent", settings=folder) as one,
-        crashlab.holder("agents.billing:agent", settings=folder) as two,
+        crashlab.holder("support.agents.billing:agent", settings=folder) as one,
+        crashlab.holder("support.agents.billing:agent", settings=folder) as two,
     ):
         wait_until(lambda: (found := embedded.status(folder)) and len(found.leases) == 2)
         found = embedded.status(folder)
@@ -88,7 +88,7 @@ def test_two_processes_in_one_folder_share_a_server_which_outlives_both_by_the_g
 
 def test_the_last_book_out_does_not_take_the_others_server(folder):
     with agentbook.open(settings=folder) as book:
-        with crashlab.holder("agents.billing:agent", settings=folder, start="r", input="hi"):
+        with crashlab.holder("support.agents.billing:agent", settings=folder, start="r", input="hi"):
             wait_until(lambda: book.runs(status="completed"))
         assert book.get("r").check()
         assert book.start(Agent("other", model=ScriptedModel(["hello"])), "hi").wait() == "hello"

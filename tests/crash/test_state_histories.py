@@ -136,7 +136,7 @@ class Trial:
         if step is not None and fault is None:
             name = {"crash": "SIGKILL", "stall": "SIGSTOP"}[kind]
             environment["TRAP"] = f"{step.position} {point} {name}"
-        serves = "agents.trapped_analyst:agent"
+        serves = "support.agents.trapped_analyst:agent"
         return crashlab.holder(serves, engine=False, settings=settings, fault=fault, environment=environment)
 
     def wake(self, zombie):
@@ -282,12 +282,10 @@ def play(trial):
 
 
 @pytest.mark.rule("state-follows-the-journal")
-@pytest.mark.timeout(5 * DEADLINE)  # a run for each fault
 def test_a_short_plan_has_its_states_after_a_fault_at_every_call(new_trial):
     play(new_trial(8, "agent", OWN_TOOLS, 2))
 
 
-@pytest.mark.timeout(5 * DEADLINE)  # a run for each fault
 @pytest.mark.parametrize("seed", SEEDS)
 def test_generated_plans_have_their_states_after_a_fault_at_every_call(new_trial, seed):
     play(new_trial(seed, *CASTS[seed % len(CASTS)]))

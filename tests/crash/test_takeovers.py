@@ -9,8 +9,8 @@ from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from agents import billing, fleet, held
-from agents.ledger import Ledger
+from support.agents import billing, fleet, held
+from support.agents.ledger import Ledger
 from support.deadlines import DEADLINE, NEVER
 from support.fleet_runs import at_rest, attacher, claims, events, standing, start
 from support.processes import wait_until
@@ -36,7 +36,9 @@ def test_takeovers_that_a_person_forces_do_not_count_as_restarts(new_book, ledge
 
         def stalled(**more):
             fault = Fault("after_claim", "stall", iteration=0)
-            child = crashlab.holder("agents.held:agent", engine=False, settings=book.settings, fault=fault, **more)
+            child = crashlab.holder(
+                "support.agents.held:agent", engine=False, settings=book.settings, fault=fault, **more
+            )
             children.enter_context(child)
             child.wait_stalled(DEADLINE)
             return child
@@ -57,7 +59,9 @@ def test_a_restart_after_a_death_counts_though_it_is_asked_for_with_force(new_bo
     """Force is not needed where the holder is dead, so it forces nothing."""
     book = new_book(ack_wait=NEVER, restart_limit=5)
     fault = Fault("after_claim", iteration=0)
-    with crashlab.holder("agents.held:agent", settings=book.settings, fault=fault, start="r", input="hi") as child:
+    with crashlab.holder(
+        "support.agents.held:agent", settings=book.settings, fault=fault, start="r", input="hi"
+    ) as child:
         assert child.wait(DEADLINE) == -signal.SIGKILL
     ledger.path.with_name(held.GATE).touch()
     book.register(held.agent)
@@ -70,7 +74,9 @@ def test_a_turn_whose_holder_died_before_it_told_of_its_commit_goes_on_at_once(n
     """Nothing but the commit's event is missing: whoever resumes the run tells it, and no ack wait is waited out."""
     book = new_book(ack_wait=NEVER)
     fault = Fault("after_commit", iteration=1)
-    with crashlab.holder("agents.billing:agent", settings=book.settings, fault=fault, start="r", input="hi") as child:
+    with crashlab.holder(
+        "support.agents.billing:agent", settings=book.settings, fault=fault, start="r", input="hi"
+    ) as child:
         assert child.wait(DEADLINE) == -signal.SIGKILL
     run = book.get("r")
     assert isinstance(run.journal()[-1], Commit)
@@ -85,7 +91,9 @@ def dead(new_book, ledger):
     book = new_book(ack_wait=NEVER)
     book.core.service.call(book.core.engine.stop)
     fault = Fault("inside_tool", tool="refund")
-    with crashlab.holder("agents.billing:agent", settings=book.settings, fault=fault, start="r", input="hi") as child:
+    with crashlab.holder(
+        "support.agents.billing:agent", settings=book.settings, fault=fault, start="r", input="hi"
+    ) as child:
         assert child.wait(DEADLINE) == -signal.SIGKILL
     return book
 
@@ -123,7 +131,9 @@ def test_a_starter_that_dies_before_its_first_dispatch_is_finished_by_attach(new
     """Also one of a step that is to end in time: its clock runs from when it was saved."""
     book = new_book()
     fault = Fault(failpoint)
-    with crashlab.holder("agents.fleet:hurried", settings=book.settings, fault=fault, start="r", input="go") as child:
+    with crashlab.holder(
+        "support.agents.fleet:hurried", settings=book.settings, fault=fault, start="r", input="go"
+    ) as child:
         assert child.wait(DEADLINE) == -signal.SIGKILL
     run = book.get("r")
     assert run.journal() == []
@@ -156,7 +166,7 @@ def test_a_commit_whose_holder_died_before_it_said_so_wins_its_race_with_the_tim
     run = start(book, "hurried")
     fault = Fault("after_commit")
     with (
-        crashlab.holder("agents.fleet:hurried", engine=False, settings=book.settings, fault=fault) as victim,
+        crashlab.holder("support.agents.fleet:hurried", engine=False, settings=book.settings, fault=fault) as victim,
         ExitStack() as cleanup,
     ):
         cleanup.callback(released.set)
@@ -184,7 +194,7 @@ def test_a_commit_whose_holder_died_before_it_said_so_wins_its_race_with_the_tim
 
 def test_nothing_of_a_purged_run_comes_back_by_a_holder_that_stood_still(new_book, ledger):
     book = new_book()
-    with crashlab.holder("agents.held:agent", settings=book.settings, start="r", input="hi") as child:
+    with crashlab.holder("support.agents.held:agent", settings=book.settings, start="r", input="hi") as child:
         wait_until(lambda: ledger.count("hold") == 1)
         child.stall()
         child.wait_stalled(DEADLINE)

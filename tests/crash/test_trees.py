@@ -7,8 +7,8 @@ from collections import Counter
 from functools import partial
 
 import pytest
-from agents import trees
-from agents.ledger import Ledger
+from support.agents import trees
+from support.agents.ledger import Ledger
 from support.deadlines import DEADLINE, NEVER
 from support.tiers import EXHAUSTIVE
 
@@ -23,7 +23,7 @@ EVERY = 1 if EXHAUSTIVE else 4
 
 
 def worker(book, fault):
-    return crashlab.holder("agents.trees:tree", engine=False, settings=book.settings, fault=fault)
+    return crashlab.holder("support.agents.trees:tree", engine=False, settings=book.settings, fault=fault)
 
 
 def dies_at_write(book, run, nth):

@@ -13,15 +13,13 @@ from contextlib import closing
 import certifi
 import pytest
 from crash import used_agents
-from providers.script import Answer
+from support.providers.script import Answer
 
 from agentbook import ConfigError
 from agentbook.crashlab.pickling import pickled
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=() if name == "named" else pytest.mark.slow) for name in used_agents.AGENTS]
-)
+@pytest.mark.parametrize("name", used_agents.AGENTS)
 def test_an_agent_that_has_answered_answers_in_a_child_process(provider, tmp_path, name):
     provider.say(Answer("Oslo."))
     done = subprocess.run([sys.executable, used_agents.__file__, name], cwd=tmp_path, capture_output=True, text=True)

@@ -8,7 +8,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
-from agents import fleet
+from support.agents import fleet
 from support.deadlines import DEADLINE, NEVER
 from support.fleet_runs import claims, count, events, start
 from support.processes import wait_until
@@ -78,7 +78,7 @@ def test_a_holder_that_dies_as_a_budget_is_used_up_leaves_it_used_up_and_the_nex
 def test_of_a_wait_whose_process_dies_only_the_rest_is_left(reader, new_book, fleet_ledger, clock, name):
     """Engine and worker die together. Their successor's clock stands at the deadline, so it cannot wait any longer."""
     run = start(reader, name)
-    with crashlab.holder(f"agents.fleet:{name}", settings=reader.settings, fault="after_timers") as child:
+    with crashlab.holder(f"support.agents.fleet:{name}", settings=reader.settings, fault="after_timers") as child:
         assert child.wait(DEADLINE) == -9
     assert run.status == "waiting"
     until = due(run)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from agents.ledger import Ledger
+from support.agents.ledger import Ledger
 from support.ipykernels import INSTALLED, path_of
 from support.kernels import Kernel
 
@@ -15,7 +15,7 @@ SETUP = '''
 import asyncio, logging, os, threading
 from pathlib import Path
 from agentbook import Agent, ScriptedModel, ToolCall, tool
-from agents.ledger import note
+from support.agents.ledger import note
 from support.deadlines import DEADLINE, NEVER
 
 book = %agentbook up

@@ -125,7 +125,6 @@ def test_an_output_whose_class_was_edited_is_still_compared(kernel):
     assert "{+590+}  [-cents: 590-]" in cell.card
 
 
-@pytest.mark.slow
 def test_without_the_extension_the_card_is_static_and_lists_an_adapters_tools(kernel):
     cell = kernel.execute(
         "import pydantic_ai\n"

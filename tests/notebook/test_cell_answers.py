@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from support import tiers
 from support.kernels import Kernel
 
 from agentbook.base.settings import Settings
@@ -88,10 +87,10 @@ def answers_of(agent, texts):
     [
         ("ours", "--conversation"),
         ("theirs_typed", "--wait"),
-        tiers.slow("ours_typed", "--wait"),
-        tiers.slow("theirs", ""),
-        tiers.slow("function", "--wait"),
-        tiers.slow("function_typed", ""),
+        ("ours_typed", "--wait"),
+        ("theirs", ""),
+        ("function", "--wait"),
+        ("function_typed", ""),
     ],
 )
 def test_each_cell_reads_the_same_answer_in_every_run_all(kernel, run_all, agent, options):
@@ -147,7 +146,6 @@ def test_an_answer_is_read_although_a_later_cell_has_halted_or_cancelled_the_run
         assert run_all(kernel, page) == "'two', 'two'"
 
 
-@pytest.mark.slow
 def test_the_answers_are_the_same_after_a_restart(tmp_path, run_all):
     try:
         for _ in range(2):

@@ -147,7 +147,6 @@ def test_the_stop_button_frees_a_task_group_that_waits_for_an_unsafe_step(kernel
         kernel.open_gate(gate)
 
 
-@pytest.mark.slow
 def test_interrupt_waits_for_an_unsafe_pydantic_ai_tool(kernel, ledger):
     kernel.execute(
         "import agentbook, pydantic_ai\nshop = pydantic_ai.Agent('test', name='shop')\n"

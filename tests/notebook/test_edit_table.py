@@ -1,25 +1,15 @@
 """A finished ``%%turn`` cell shows what the current code and data do, and pays nothing if they have not changed.
 
-`support/edit_rows.py` has the edits. Those that need LangChain are in `library_edit_table.py`.
+`support/edit_rows.py` has the edits. Those that need LangChain are in `soak/libraries/test_edit_table.py`.
 """
 
 import pytest
-from support.deadlines import DEADLINE
 from support.edit_rows import NEW_EFFECTS, ROWS
 from support.edit_table import shared_notebook
 
-pytestmark = pytest.mark.timeout(3 * DEADLINE)  # the first test also prepares all rows that restart the kernel
-
-FIRST_TIER = {
-    "new effect: changed read",
-    "outside: SQLite file",
-    "no edit: only the cell itself",
-    "varying: cached search, then --reread",
-}
-
 
 def cases(rows):
-    return [pytest.param(row, id=row.name, marks=() if row.name in FIRST_TIER else pytest.mark.slow) for row in rows]
+    return [pytest.param(row, id=row.name) for row in rows]
 
 
 @pytest.fixture(scope="module")

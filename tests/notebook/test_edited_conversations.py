@@ -158,7 +158,6 @@ def test_an_agent_that_cannot_read_the_conversation_is_refused(kernel):
     assert kernel.value("len(run.inputs())") == "0"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "--conversation"])
 def test_an_edit_takes_effect_after_a_restart(kernel, setup_cell, options):
     talk(kernel, options=options)

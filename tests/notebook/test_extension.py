@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
 from support.kernels import Kernel
 
 from agentbook.base.settings import Settings
@@ -95,7 +94,6 @@ def test_live_view_survives_unloading(kernel):
         kernel.execute("%load_ext agentbook")
 
 
-@pytest.mark.slow
 def test_the_first_use_starts_the_server_and_keeps_the_users_variables(tmp_path):
     kernel = Kernel(tmp_path).start()
     try:

@@ -6,7 +6,7 @@ import os
 import re
 
 import pytest
-from providers.script import Answer, Call, Refusal
+from support.providers.script import Answer, Call, Refusal
 
 CELL = """prices = {{"order": 42}}
 
@@ -92,7 +92,7 @@ def test_a_cell_that_redefines_the_workflow_of_a_sleeping_run_says_which_one_con
 SHOP = """
 from pydantic import BaseModel
 from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
-from agents.ledger import note
+from support.agents.ledger import note
 
 class Receipt(BaseModel):
     {field}: str

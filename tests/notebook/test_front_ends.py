@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import count
 
 import pytest
-from agents.ledger import Ledger
+from support.agents.ledger import Ledger
 from support.kernels import Kernel
 from support.vs_code import Document, kept_outputs, uri_of
 from support.widget_requests import ask
@@ -93,7 +93,7 @@ class Session:
         return [entry.key for entry in Ledger(self.kernel.folder / "ledger").entries() if entry.name == "pay"]
 
 
-@pytest.fixture(params=["forgetting", pytest.param("restarting", marks=pytest.mark.slow)])
+@pytest.fixture(params=["forgetting", "restarting"])
 def session(request, kernel, setup_cell):
     def restart():
         if request.param == "restarting":
@@ -264,7 +264,6 @@ def test_an_unsaved_copy_of_a_follow_up_never_changes_the_originals_conversation
     assert session.document.run(copy, "%followup --wait pay now").answer == "B | pay now"
 
 
-@pytest.mark.slow
 def test_a_crash_cell_is_not_repeated_once_it_is_saved_and_is_not_another_notebooks(session):
     cell = session.document.add('%crash run greeter "hi" --pause after_model')
     assert "already started" not in session.document.run(cell).text

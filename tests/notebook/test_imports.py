@@ -3,9 +3,9 @@
 import ast
 
 import pytest
-from providers.script import Answer
-from providers.server import ModelServer
 from support.kernels import Kernel
+from support.providers.script import Answer
+from support.providers.server import ModelServer
 
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded

@@ -56,7 +56,6 @@ def test_two_calls_in_other_threads_are_decided_one_after_the_other(kernel, run)
     assert kernel.value("refunded") == f"[{order_in(second)}]"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("names_its_prompt", [True, False])
 def test_the_prompt_of_a_call_that_the_cli_has_denied_approves_no_other(kernel, run, names_its_prompt):
     cell = kernel.begin(block(run, "Refund 1 and 2."), allow_stdin=True)

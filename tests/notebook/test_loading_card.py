@@ -3,10 +3,10 @@
 import re
 
 import pytest
-from providers.script import Answer
-from providers.server import ModelServer
 from support.ipykernels import path_of, versions
 from support.kernels import Kernel
+from support.providers.script import Answer
+from support.providers.server import ModelServer
 
 from agentbook.base.settings import Settings
 from agentbook.crashlab.notebook_outputs import comparable

@@ -124,10 +124,9 @@ def test_an_interrupt_ends_only_the_wait_of_the_cell(kernel):
     assert server_pid(kernel) == server
 
 
-@pytest.mark.slow
 def test_an_interrupt_ends_no_process_while_it_starts(new_kernel, setup_cell):
     kernel = new_kernel
-    server = f"{INTERRUPTIBLE}\nos.execv(sys.executable, [sys.executable, {str(TESTS / 'agents' / 'mcp_server.py')!r}])"
+    server = f"{INTERRUPTIBLE}\nos.execv(sys.executable, [sys.executable, {str(TESTS / 'support/agents' / 'mcp_server.py')!r}])"
     kernel.open_gate("open")
     with interrupting_descendants(kernel):
         execute(kernel, setup_cell + CODER)
@@ -138,7 +137,6 @@ def test_an_interrupt_ends_no_process_while_it_starts(new_kernel, setup_cell):
         pause(kernel, "started")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["restart", "kill"])
 def test_no_process_outlives_its_kernel_for_long(new_kernel, setup_cell, ending):
     kernel = new_kernel

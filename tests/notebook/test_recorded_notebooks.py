@@ -1,11 +1,7 @@
 """A notebook is recorded once, and then passes nbval in an empty folder, without a key or a provider."""
 
 import nbformat
-import pytest
-from support.deadlines import DEADLINE
 from support.recorded_notebooks import FIRST_CELL, TOOLS, assert_passes_without_a_key, run_in_ci
-
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(10 * DEADLINE)]
 
 LOOP = """
 import json

@@ -79,7 +79,6 @@ def test_the_journal_prevents_a_repeat_when_the_request_id_and_the_receipt_are_g
     assert cell(1, "%followup --wait pay").answer == heard(kernel) == "hi+pay"
 
 
-@pytest.mark.slow
 def test_a_loop_sends_each_of_its_messages_once(kernel, cell):
     cell(0, "%%turn talker --wait -o run\nhi")
     for _ in range(2):
@@ -87,7 +86,6 @@ def test_a_loop_sends_each_of_its_messages_once(kernel, cell):
     assert heard(kernel) == "hi+1+1+2"
 
 
-@pytest.mark.slow
 def test_front_ends_without_stable_ids_send_once_too(kernel, cell):
     cell(0, "%%turn talker --wait -o run\nhi")
     for number in (1, 2, 1, 2):
@@ -113,7 +111,6 @@ def test_queued_cells_each_get_their_own_answer_live(kernel, cell):
     kernel.until(lambda: "read at turn 2" in steer.card)
 
 
-@pytest.mark.slow
 def test_an_adapters_agent_answers_queued_cells_one_by_one_and_follows_an_edit(kernel, cell):
     cell(0, THEIRS.replace("talker", "adapted"))
     cell(1, "%%turn adapted -o run\none")
@@ -123,7 +120,6 @@ def test_an_adapters_agent_answers_queued_cells_one_by_one_and_follows_an_edit(k
     assert cell(3, "%followup --wait three").answer == "one | TWO | three"
 
 
-@pytest.mark.slow
 def test_wait_shows_the_answer_once_and_assigns_that_of_its_own_message(kernel, cell):
     first = cell(0, "%%turn talker --wait\nhi")
     assert "execute_result" not in [output.kind for output in first.outputs]
@@ -148,7 +144,6 @@ def test_a_rerun_stays_with_its_conversation_and_follows_a_new_try(kernel, cell,
     assert re.search("ada.*carla", kernel.value("str(compared)"))
 
 
-@pytest.mark.slow
 def test_the_message_of_a_purged_run_goes_to_no_other(kernel, cell, request):
     cell(0, "%%turn talker --wait -o run\nada")
     cell(1, "%followup --wait pay")
@@ -159,7 +154,6 @@ def test_the_message_of_a_purged_run_goes_to_no_other(kernel, cell, request):
     assert heard(kernel) == "ben"
 
 
-@pytest.mark.slow
 def test_a_row_of_a_batch_is_never_the_default_run(cell):
     cell(0, "%%turn talker --wait\nhi")
     cell(1, "book.map(talker, ['row'], name='rows');")
@@ -171,7 +165,6 @@ def test_a_row_of_a_batch_is_never_the_default_run(cell):
 @pytest.mark.parametrize(
     ("opening", "later"), [("%%turn talker", "%%followup"), ("%%turn talker --run edited",) * 2], ids=["own", "named"]
 )
-@pytest.mark.slow
 def test_an_edited_message_starts_a_try_in_which_the_page_continues(kernel, cell, ledger, opening, later):
     def run_all(second, third="three"):
         texts = [f"{opening} --wait -o run\none", f"{later} --wait\n{second}", f"{later} --wait\n{third}"]
@@ -187,7 +180,6 @@ def test_an_edited_message_starts_a_try_in_which_the_page_continues(kernel, cell
     assert kernel.value("run.id[-4:]") == "'try4'"
 
 
-@pytest.mark.slow
 def test_a_changed_variable_or_agent_is_an_edit_unless_the_cell_keeps_its_result(kernel, cell):
     cell(0, "order = 1\nloud = Agent('loud', model=echo)")
     cell(1, "%%turn loud --wait -o run\nfind")
@@ -211,7 +203,6 @@ def test_an_edited_message_that_is_still_queued_keeps_its_place(kernel, cell):
     assert kernel.value("'--try' in run.id") == "False"
 
 
-@pytest.mark.slow
 def test_the_next_cell_recovers_a_try_that_has_crashed_before_its_edited_message(kernel, cell):
     for number, text in enumerate(("one", "two", "three")):
         cell(number, f"%%turn talker --run early --wait\n{text}")
@@ -228,7 +219,6 @@ def test_run_all_puts_a_skipped_cells_message_in_its_place(kernel, cell):
     assert heard(kernel) == "ONE+two+three"
 
 
-@pytest.mark.slow
 def test_under_nbclient_an_edited_cell_is_known_by_its_place(kernel, setup_cell):
     for first, second in (("one", "two"), ("one", "TWO"), ("ONE", "TWO")):
         kernel.stop()
@@ -277,7 +267,6 @@ def test_ipythons_own_names_are_not_expanded(kernel, cell):
     assert "'8'" in kernel.execute("def show(number):\n    %chat $number\nshow(8)").text
 
 
-@pytest.mark.slow
 def test_a_message_with_an_image_is_recognized_again(kernel, cell):
     cell(0, "from agentbook import Image\nphoto = Image(url='https://example.org/a.png')")
     for _ in range(2):
@@ -286,7 +275,6 @@ def test_a_message_with_an_image_is_recognized_again(kernel, cell):
     assert kernel.value("len(run.inputs())") == "1"
 
 
-@pytest.mark.slow
 def test_a_fork_cell_keeps_its_fork_and_its_original(kernel, cell):
     cell(0, "%%turn talker --wait -o run\nhi")
     forks = []
@@ -297,14 +285,12 @@ def test_a_fork_cell_keeps_its_fork_and_its_original(kernel, cell):
     assert [forks.index(fork) for fork in forks] == [0, 0, 2, 2, 4]
 
 
-@pytest.mark.slow
 def test_a_follow_up_waits_until_a_fork_has_copied_the_earlier_messages(cell):
     cell(0, "%%turn talker --wait\nhi")
     cell(1, "%followup --wait a\n%followup --wait b\n%followup --wait c")
     assert cell(2, "%fork --at -1\n%followup --wait new").answer == "hi+a+b+c+new"
 
 
-@pytest.mark.slow
 def test_resume_and_cancel_act_once_and_on_their_own_run(kernel, cell, ledger):
     def requests_after(number, code):
         cell(number, code)

@@ -31,7 +31,6 @@ def page(tmp_path_factory):
     return (folder / "07_the_agent_you_have.html").read_text("utf-8")
 
 
-@pytest.mark.slow
 def test_nbconvert_shows_the_static_timeline(page):
     for text in ("may have happened: not run again", "from the journal", "fence at record"):
         assert text in page

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import nbformat
 import pytest
-from crash.two_notebooks import storm
+from soak.faults.two_notebooks import storm
 from support.kernels import Kernel
 from support.pydantic_ai_agents import THEIRS
 
@@ -73,7 +73,6 @@ def test_in_vs_code_a_cell_keeps_its_run_when_it_gets_another_number(kernel):
     assert turn(kernel, "edited", cellId="vscode-notebook-cell:/n.ipynb#W2sZmlsZQ==") == f"{first}--try2"
 
 
-@pytest.mark.slow
 def test_under_nbclient_equal_cells_are_counted(second, setup_cell):
     before = [turn(second, "same", allow_stdin=False) for _ in range(2)]
     turn(second, "mine", "--run batch")
@@ -107,7 +106,6 @@ def test_run_id_of_another_notebook_names_its_owner(kernel):
     assert "from first.ipynb" in kernel.execute("book.start(talker, 'y', run_id='ben')").errors[0]
 
 
-@pytest.mark.slow
 def test_another_notebook_gets_a_run_only_when_its_kernel_is_gone_and_says_so(kernel, second):
     opened(second, "talk.ipynb", "t")
     ran(second, "async def broken(request):\n    return nothing\nclerk = Agent('clerk', model=broken)")
@@ -170,7 +168,6 @@ def test_no_clock_runs_while_a_turn_is_finished(kernel_with_clock):
     assert kernel.value("await run") == "'one | two'"
 
 
-@pytest.mark.slow
 def test_crashed_cell_resumes_but_leaves_a_later_cells_message_alone(kernel, ledger):
     before = ledger.count("pay")
     kernel.open_gate("cut")
@@ -305,7 +302,6 @@ def test_child_that_cannot_start_reports_the_reason(kernel):
     assert "Run id taken is taken" in error
 
 
-@pytest.mark.slow
 def test_run_never_executes_another_notebooks_code_despite_kernel_kills(tmp_path):
     storm(tmp_path, runs=6, kills=1, seed=1)
 

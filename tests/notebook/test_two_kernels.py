@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from agents.ledger import Ledger
+from support.agents.ledger import Ledger
 from support.kernels import Kernel
 
 from agentbook.base.settings import Settings

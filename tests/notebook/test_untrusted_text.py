@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 from bs4 import BeautifulSoup, Tag
-from support.deadlines import DEADLINE
 from support.kernels import WIDGET, Cell, Kernel
 
 import agentbook
@@ -324,7 +323,6 @@ def faults(cell: Cell, requests: list[dict]) -> Iterator[str]:
 
 @pytest.mark.parametrize("first", ATTACKS)
 @pytest.mark.rule("untrusted-text-is-not-markup")
-@pytest.mark.timeout(5 * DEADLINE)  # it builds every view
 def test_no_view_interprets_untrusted_text(kernel, first):
     """Each case has all attacks. Another one comes first, because some views truncate a text."""
     evil = " ".join([MARKER, *{first: ATTACKS[first], **ATTACKS}.values()])

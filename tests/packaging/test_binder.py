@@ -10,7 +10,6 @@ import venv
 from importlib.metadata import Distribution, distribution
 from pathlib import Path
 
-import pytest
 from packaging.requirements import Requirement
 from support.distributions import ROOT, build
 
@@ -55,7 +54,6 @@ def link(installed: Distribution, site: Path) -> None:
             target.symlink_to(os.path.normpath(installed.locate_file(kept)))
 
 
-@pytest.mark.timeout(600)
 def test_the_first_notebook_runs_in_an_environment_made_only_from_binders_files(tmp_path):
     folder = tmp_path / "venv"
     venv.create(folder, symlinks=True, with_pip=False)

@@ -15,8 +15,6 @@ from support.kernels import WIDGET, Kernel
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded
 
-pytestmark = [pytest.mark.timeout(600)]
-
 
 def installed(folder: Path) -> set[str]:
     return {each.stem for each in folder.glob("lib/python3.13/site-packages/*.dist-info")}

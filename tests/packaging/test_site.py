@@ -1,4 +1,7 @@
-"""The documentation site builds without warnings, covers the public API, has no broken link, and grades a fence."""
+"""The documentation site builds without warnings, covers the public API, has no broken link, and grades a fence.
+
+The build executes the guides, so it is slow. test_site_sources.py has the checks that need no build.
+"""
 
 from __future__ import annotations
 
@@ -19,18 +22,17 @@ from zipfile import ZipFile
 
 import pytest
 from playwright.sync_api import expect
-from support.deadlines import DEADLINE
+from support.deadlines import BROWSER_DEADLINE_MS
 from support.distributions import ROOT
 from support.jupyter_lab import chromium
 from support.prerequisites import require_site_modules
+from support.tiers import EXHAUSTIVE
 from unit.crashlab.tutorial import fence_solutions
 
 import agentbook
 from agentbook.crashlab.tutorial import fence
 
-# The build executes the guides, so it is slow. test_site_sources.py has the checks that need no build.
-pytestmark = [pytest.mark.timeout(1500)]
-expect.set_options(timeout=DEADLINE * 1000)
+expect.set_options(timeout=BROWSER_DEADLINE_MS)
 
 FENCE = "docs/tutorial/build-a-fence.html"
 FOR_TEACHERS = {
@@ -122,12 +124,12 @@ def test_each_answer_to_a_crash_opens_at_the_last_record_before_the_takeover(sit
     predictions = ["outcome unknown", "runs again", "outcome unknown"]
     with chromium() as browser:
         page = browser.new_page()
-        page.set_default_timeout(DEADLINE * 1000)
+        page.set_default_timeout(BROWSER_DEADLINE_MS)
         page.goto((site / "docs/tutorial/predict.html").as_uri())
         for answer, prediction in zip(page.locator("details.answer").all(), predictions, strict=True):
             answer.get_by_text("Show the answer").click()
             card = answer.frame_locator("iframe")
-            expect(card.locator("[aria-current]")).to_contain_text(prediction, timeout=DEADLINE * 1000)
+            expect(card.locator("[aria-current]")).to_contain_text(prediction, timeout=BROWSER_DEADLINE_MS)
             assert "process 2" not in card.get_by_role("table").inner_text()
             card.get_by_role("slider").press("ArrowRight")
             assert card.get_by_role("slider").get_attribute("aria-valuetext").endswith("claim")
@@ -236,7 +238,7 @@ def tab(site, site_url):
     requested = []
     with chromium() as browser:
         tab = browser.new_page(base_url=site_url, reduced_motion="reduce")
-        tab.set_default_timeout(DEADLINE * 1000)
+        tab.set_default_timeout(BROWSER_DEADLINE_MS)
         tab.context.on("request", lambda request: requested.append(request.url))
         yield tab
     assert [url for url in requested if not url.startswith((site_url, site.as_uri()))] == []
@@ -280,7 +282,7 @@ def test_each_starter_of_the_fence_page_gets_the_counterexample_of_the_notebook(
         assert diagram.get_attribute("alt") == repr(grade).partition("The shortest schedule:\n")[2]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.skipif(not EXHAUSTIVE, reason="runs in `make soak NAME=exhaustive`")
 def test_the_fence_page_gives_each_reference_solution_its_verdict(tab):
     tab.goto(FENCE)
     for number, verdict, work in fence_solutions.CASES:
@@ -295,7 +297,7 @@ def test_the_fence_page_gives_each_reference_solution_its_verdict(tab):
         assert ("PASSED" in shown) == (verdict == "pass"), work.__name__
 
 
-@pytest.mark.exhaustive
+@pytest.mark.skipif(not EXHAUSTIVE, reason="runs in `make soak NAME=exhaustive`")
 def test_the_fence_page_explains_broken_code_and_recovers(tab):
     tab.goto(FENCE)
     level = FenceLevel(tab, 1)

@@ -17,8 +17,6 @@ from functools import cache, partial
 from typing import Any, NamedTuple
 
 import pydantic_ai
-from providers.script import Answer, Call, Refusal
-from providers.server import ModelServer
 from pydantic_ai.models.function import FunctionModel
 
 from agentbook import (
@@ -35,6 +33,8 @@ from agentbook import (
 from agentbook.adapters.any_library.formats import format_at
 from agentbook.adapters.any_library.wire import WireRequest
 from support.library_loops import LOOPS, Setup
+from support.providers.script import Answer, Call, Refusal
+from support.providers.server import ModelServer
 
 TOKENS = 10
 

@@ -18,13 +18,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from providers.script import Answer, Call
-from providers.server import ModelServer
 
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded
 from support.edit_rows import Row
 from support.kernels import Cell, Kernel
+from support.providers.script import Answer, Call
+from support.providers.server import ModelServer
 
 _TOP = """
 import agentbook, gc, json, os, time, urllib.request

@@ -22,11 +22,10 @@ from dataclasses import dataclass, replace
 from itertools import count
 from typing import NamedTuple
 
-from agents.paying_clerk import SPRUNG, TRAP, calls_in, status_of, store_data
-
 from agentbook import Book, Run
 from agentbook.base.ids import first_try, root_of, try_number
 from agentbook.durable.runs import storage
+from support.agents.paying_clerk import SPRUNG, TRAP, calls_in, status_of, store_data
 from support.kernels import Cell, Kernel
 from support.vs_code import Document
 from support.widget_requests import ask
@@ -43,7 +42,7 @@ _SETUP = """
 %load_ext agentbook
 from pathlib import Path
 from agentbook import Agent, sub_agent, tool
-from agents.paying_clerk import calls_in, happen, status_of, surcharge, think, trap_failpoints
+from support.agents.paying_clerk import calls_in, happen, status_of, surcharge, think, trap_failpoints
 
 book = %agentbook up
 trap_failpoints()

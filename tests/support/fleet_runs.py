@@ -1,4 +1,4 @@
-"""Starts runs of `agents/fleet.py`, and reads what the engines and holders have done for them."""
+"""Starts runs of `support/agents/fleet.py`, and reads what the engines and holders have done for them."""
 
 import json
 import os
@@ -7,13 +7,12 @@ import sys
 from dataclasses import asdict
 from typing import NamedTuple
 
-from agents import fleet
-
 from agentbook.book.run import snapshot_of
 from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.journal.records import Claim
 from agentbook.durable.runs.events import decode
 from agentbook.jetstream.client.streams import HISTORY, TASKS, TIMERS
+from support.agents import fleet
 from support.processes import ROOT
 
 
@@ -81,7 +80,7 @@ def attacher(settings, fault=None):
     """A process that attaches when it is told to, and to which the fault happens then."""
     given = json.dumps({**asdict(settings), "dir": str(settings.dir)})
     return subprocess.Popen(
-        [sys.executable, "-m", "agents.attacher", "r", given, json.dumps(fault and asdict(fault))],
+        [sys.executable, "-m", "support.agents.attacher", "r", given, json.dumps(fault and asdict(fault))],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import secrets
+import shutil
 import signal
 import socket
 import subprocess
@@ -20,7 +21,7 @@ from playwright.sync_api import Browser, Locator, Page, sync_playwright
 
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded
-from support.deadlines import DEADLINE
+from support.deadlines import BROWSER_DEADLINE_MS, DEADLINE
 from support.prerequisites import CHROMIUM, require_browser, require_node
 from support.processes import wait_until
 from support.wheel_reader import READER
@@ -81,6 +82,8 @@ class Workspace:
         configuration = folder / "conf" / "labconfig"
         configuration.mkdir(parents=True)
         (configuration / "default_setting_overrides.json").write_text(json.dumps(_SETTINGS))
+        # With node on the PATH, each new page would make the server run yarn, to check whether JupyterLab is built.
+        (configuration / "page_config.json").write_text(json.dumps({"buildCheck": False}))
         self._process: subprocess.Popen[bytes] | None = None
         self.token = secrets.token_hex(16)
         with socket.socket() as free:
@@ -160,6 +163,8 @@ class Lab(Workspace):
         if READER is not None:
             program = [str(READER / "venv/bin/agentbook")]
             del self.environment["PYTHONPATH"]  # it would put the checkout before the wheel
+        else:  # only a wheel copies the tutorial by itself
+            shutil.copytree(ROOT / "notebooks", self.notebooks, dirs_exist_ok=True, ignore=shutil.ignore_patterns(".*"))
         command = [
             *program,
             "lab",
@@ -175,7 +180,25 @@ class Lab(Workspace):
             "--LabApp.extension_manager=readonly",
         ]
         self.serve(command, self.folder)
+        shutil.copytree(self.notebooks, self.folder / "tutorial")
         return self
+
+    def reset(self) -> None:
+        """End the kernels and the book's server, and put the files and settings back as they were at the start."""
+        with urllib.request.urlopen(self.url("api/sessions")) as response:
+            sessions = json.load(response)
+        for session in sessions:
+            request = urllib.request.Request(self.url(f"api/sessions/{session['id']}"), method="DELETE")
+            urllib.request.urlopen(request).close()
+        embedded.down(Settings(dir=self.store), force=True)
+        wait_until(lambda: self.left() == [self._process.pid])
+        for folder in (self.notebooks, self.store, self.folder / "settings", Path(self.environment["GATES"])):
+            for entry in folder.glob("*"):
+                if entry.is_dir():
+                    shutil.rmtree(entry)
+                else:
+                    entry.unlink()
+        shutil.copytree(self.folder / "tutorial", self.notebooks, dirs_exist_ok=True)
 
 
 class NotebookPage:
@@ -185,7 +208,7 @@ class NotebookPage:
         self.page = page
         self.name = name
         self.open(lab)
-        page.wait_for_selector(".jp-Notebook .jp-CodeCell", timeout=DEADLINE * 1000)
+        page.wait_for_selector(".jp-Notebook .jp-CodeCell", timeout=BROWSER_DEADLINE_MS)
         self.await_kernel()
 
     def open(self, lab: Workspace) -> None:
@@ -198,7 +221,7 @@ class NotebookPage:
 
     def await_kernel(self) -> None:
         """Wait until the kernel is idle."""
-        self.page.wait_for_function(f"{KERNEL}?.status === 'idle'", timeout=DEADLINE * 1000)
+        self.page.wait_for_function(f"{KERNEL}?.status === 'idle'", timeout=BROWSER_DEADLINE_MS)
 
     def command(self, name: str, **arguments: object) -> None:
         """What a menu or a button does, without waiting for its end."""
@@ -216,14 +239,14 @@ class NotebookPage:
             "[...document.querySelectorAll('.jp-Notebook .jp-CodeCell .jp-InputPrompt')]"
             ".every((prompt) => /\\[\\d+\\]/.test(prompt.textContent))"
         )
-        self.page.wait_for_function(prompts, timeout=DEADLINE * 1000)
+        self.page.wait_for_function(prompts, timeout=BROWSER_DEADLINE_MS)
 
     def restart(self) -> None:
         """Restart Kernel, and say yes."""
         self.command("kernelmenu:restart")
         self.page.locator(".jp-Dialog .jp-mod-accept").click()
         self.page.locator(".jp-Dialog").wait_for(state="detached")
-        self.page.wait_for_function(f"{KERNEL}?.status !== 'idle'", timeout=DEADLINE * 1000)
+        self.page.wait_for_function(f"{KERNEL}?.status !== 'idle'", timeout=BROWSER_DEADLINE_MS)
         self.await_kernel()
 
     def interrupt(self) -> None:
@@ -252,6 +275,20 @@ class NotebookPage:
             [old, new],
         )
 
+    def replace_cells(self, cells: list[str]) -> None:
+        """Replace all cells and their outputs. The kernel stays."""
+        self.page.evaluate(
+            """(sources) => {
+                const notebook = jupyterapp.shell.currentWidget.content;
+                const model = notebook.model.sharedModel;
+                const old = model.cells.length;
+                for (const source of sources) model.addCell({ cell_type: 'code', source, metadata: { trusted: true } });
+                model.deleteCellRange(0, old);
+                notebook.activeCellIndex = 0;
+            }""",
+            [cell.strip() for cell in cells],
+        )
+
     def save(self) -> None:
         """Save the notebook."""
         self.command("docmanager:save")
@@ -274,6 +311,7 @@ class NotebookPage:
         self.command("apputils:change-theme", theme=f"JupyterLab {name}")
         light = str(name == "Light").lower()
         self.page.wait_for_function(f"document.body.dataset.jpThemeLight === '{light}'")
+        self.page.locator("#jupyterlab-splash").wait_for(state="detached")
 
     def violations(self, view: Locator) -> list[str]:
         """What axe-core finds wrong with the accessibility of a view."""

@@ -22,10 +22,10 @@ from typing import NamedTuple
 import anthropic
 import httpx2
 import openai
-from providers import hosts
-from providers.server import KEY
 
 from agentbook import journaled_tools
+from support.providers import hosts
+from support.providers.server import KEY
 
 WITH_LIBRARIES = bool(os.environ.get("AGENTBOOK_LIBRARIES"))
 
@@ -281,4 +281,4 @@ if WITH_LIBRARIES:
     }
 
 KILLED_LOOPS = LOOPS | {"google-adk": Loop(adk_loop), "deepagents": Loop(deepagents_loop)}
-"""The loops of `make soak NAME=library-kills`. The last two take too long to import for every test."""
+"""The loops of `make soak NAME=endurance`. The last two take too long to import for every test."""

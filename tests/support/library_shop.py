@@ -5,13 +5,13 @@ import uuid
 from contextlib import contextmanager
 
 import pytest
-from providers.script import Answer, Call
 
 from agentbook import (
     journaled,
     journaled_tools,
 )
 from support.library_loops import LOOPS, Setup
+from support.providers.script import Answer, Call
 
 FINAL = "Your order is refunded, and a mail is on its way."
 MAIL, REFUND = ("mail", {"to": "ada"}), ("refund", {"order": 42})

@@ -23,13 +23,16 @@ from support.links import Link
 
 
 class NatsServer:
-    """A server with a configuration of the test's choice; it keeps its port over restarts."""
+    """A server on loopback, with a configuration of the test's choice. It keeps its port over restarts."""
 
-    def __init__(self, folder: Path, extra: str = "", *, jetstream: str = "", enabled: bool = True) -> None:
+    def __init__(
+        self, folder: Path, extra: str = "", *, jetstream: str = "", enabled: bool = True, ipv6: bool = False
+    ) -> None:
         self.folder = folder
         self.extra = extra
         self.store = f'jetstream {{ store_dir: "{folder.as_posix()}", {jetstream} }}' if enabled else ""
-        self.port = -1
+        self.host = "::1" if ipv6 else "127.0.0.1"
+        self.port = -1  # the server chooses a free one
         self._process: subprocess.Popen | None = None
         folder.mkdir(parents=True, exist_ok=True)
 
@@ -42,11 +45,12 @@ class NatsServer:
         return self._process.pid
 
     def start(self) -> NatsServer:
-        listen = "" if "listen:" in self.extra and self.port == -1 else f'listen: "127.0.0.1:{self.port}"'
         config = self.folder / "server.conf"
-        config.write_text(f'{listen}\nports_file_dir: "{self.folder.as_posix()}"\n{self.store}\n{self.extra}\n')
+        config.write_text(f'ports_file_dir: "{self.folder.as_posix()}"\n{self.store}\n{self.extra}\n')
         log = self.folder / "server.log"
-        self._process = subprocess.Popen([find_server(), "-c", config, "-l", log])
+        # Arguments win over the file, so no configuration can move the server off loopback.
+        address = ["--addr", self.host, "--port", str(self.port)]
+        self._process = subprocess.Popen([find_server(), "-c", config, "-l", log, *address])
         ports = self.folder / f"{find_server().name}_{self.pid}.ports"
         end = time.monotonic() + DEADLINE
         while time.monotonic() < end and self._process.poll() is None:

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import nbformat
 from jupyter_client.manager import start_new_kernel
-from providers.script import Answer, Call
-from providers.server import KEY, ModelServer
 
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded
 from support.deadlines import DEADLINE
+from support.providers.script import Answer, Call
+from support.providers.server import KEY, ModelServer
 
 GUIDE = Path(__file__).parents[2] / "docs/how-to/test.md"
 
@@ -62,7 +62,7 @@ def _execute(notebook, **options):
             displays[display_id] = nbformat.v4.output_from_msg(message)
             cell.outputs.append(displays[display_id])
 
-    manager, client = start_new_kernel(startup_timeout=3 * DEADLINE, **options)
+    manager, client = start_new_kernel(startup_timeout=DEADLINE, **options)
     try:
         for count, cell in enumerate(notebook.cells, 1):
             cell.execution_count = count

@@ -5,10 +5,10 @@ import re
 from concurrent.futures import ThreadPoolExecutor
 
 import httpx2
-from providers.script import Answer, Call
-from providers.server import ModelServer
 
 from agentbook import journaled_tools
+from support.providers.script import Answer, Call
+from support.providers.server import ModelServer
 
 refunded = []
 

@@ -8,14 +8,14 @@ import os
 from functools import cache
 
 import pydantic_ai
-from providers.script import Answer, Call
-from providers.server import ModelServer
 from pydantic_ai.models.function import FunctionModel
 
 from agentbook import FunctionAgent, ToolCall, journaled_tools, tool
 from support.deadlines import DEADLINE
 from support.library_loops import Setup, openai_loop
 from support.planned_agents import gates, log
+from support.providers.script import Answer, Call
+from support.providers.server import ModelServer
 
 
 @tool(state_only=True)

@@ -1,14 +1,23 @@
-"""Which tests belong to `make test-slow`, and how often a test repeats (CONTRIBUTING.md, Two tiers)."""
+"""A pytest plugin that divides the tests between `make test` and `make test-slow` (tests/README.md, What runs when)."""
 
 from __future__ import annotations
 
 import os
-from collections import Counter
+import random
+from collections import defaultdict
+from pathlib import Path
 
 import pytest
+from tools.guards.table import GUARDS
 
-FIRST_CASE_FOLDERS = ("gateway", "live", "notebook") if os.environ.get("AGENTBOOK_ALL_PARTS") else ()
-"""The folders in which `make test` also runs the first case of each test that is not about a rule."""
+FAST = (
+    "tests/unit",
+    "tests/crash/test_matrix.py",
+    "tests/browser/test_start_here.py::test_from_the_lab_to_a_visible_replay_takes_one_cell_and_three_clicks",
+    "notebooks/test_examples.py::test_run_all_shows_what_is_saved",
+    *(f"tests/{guard.test}" for guard in GUARDS),
+)
+"""The folders, files and tests of `make test`. `make test-slow` runs all others."""
 
 EXHAUSTIVE = bool(os.environ.get("AGENTBOOK_EXHAUSTIVE"))
 """True in `make soak NAME=exhaustive`, which runs the same tests with more examples, seeds and crash points."""
@@ -19,50 +28,80 @@ def times(full: int) -> int:
     return full if EXHAUSTIVE else -(-full // 5)
 
 
-def slow(*values: object):
-    """Return a case for `pytest.mark.parametrize` that runs in `make test-slow`."""
-    return pytest.param(*values, marks=pytest.mark.slow)
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--tier", choices=("fast", "slow"), help="the tests to run if no path is named")
 
 
-def mark_slow(items: list[pytest.Item]) -> None:
-    """Add the marker `slow` to the cases that their folder puts into that tier. Tests of rules are exempt."""
-    has_fast_case = set()
+def pytest_configure() -> None:
+    _sample_seed()  # refuses an invalid one before any worker starts
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Leave out the files of the other tier. Each worker would otherwise spend a minute on importing them."""
+    tier = _tier(config)
+    if tier is None:
+        return None
+    path = collection_path.relative_to(config.rootpath).as_posix()
+    has_fast_tests = any(_contains(entry, path) or _contains(path, entry) for entry in FAST)
+    is_needed = has_fast_tests if tier == "fast" else not _is_fast(path)
+    return None if is_needed else True  # False would override `norecursedirs`
+
+
+@pytest.hookimpl(tryfirst=True)  # before -k, which must not change the sample
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    tier = _tier(config)
+    if tier is None:
+        return
+    left_out = {item for item in items if _is_fast(item.nodeid) != (tier == "fast")}
+    left_out |= _outside_the_sample(items)
+    config.hook.pytest_deselected(items=list(left_out))
+    items[:] = [item for item in items if item not in left_out]
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    tier = _tier(config)
+    if tier is None:
+        return
+    terminalreporter.section("not run")
+    if tier == "fast":
+        terminalreporter.line("Most tests in tests/live, notebook, browser, crash and packaging: `make test-slow`.")
+        terminalreporter.line("To run all tests of a folder or file, name it: `make test ARGS=tests/live/book`.")
+    terminalreporter.line(f"Two thirds of each sampled matrix. This run had SAMPLE_SEED={_sample_seed()}.")
+
+
+def _tier(config: pytest.Config) -> str | None:
+    """Return the tier to run, or None for every test. A path that the caller names runs completely."""
+    if config.args_source is pytest.Config.ArgsSource.ARGS:
+        return None
+    return config.getoption("tier")
+
+
+def _is_fast(node_id: str) -> bool:
+    return any(_contains(entry, node_id) for entry in FAST)
+
+
+def _contains(outer: str, inner: str) -> bool:
+    """Return whether the folder, file or test `outer` is or includes `inner`."""
+    return inner == outer or inner.startswith((f"{outer}/", f"{outer}::", f"{outer}["))
+
+
+def _sample_seed() -> int:
+    seed = os.environ.get("SAMPLE_SEED") or "0"
+    if not seed.isdecimal():
+        raise pytest.UsageError(f"Invalid SAMPLE_SEED {seed!r}: expected a whole number, such as 0, 1 or 2.")
+    return int(seed)
+
+
+def _outside_the_sample(items: list[pytest.Item]) -> set[pytest.Item]:
+    """Return two thirds of the cases of each `sampled` test. Any three consecutive seeds together run every case."""
+    matrices = defaultdict(list)
     for item in items:
-        if item.get_closest_marker("slow"):
-            continue
-        test = item.nodeid.partition("[")[0]
-        is_first_case = test not in has_fast_case and _is_in(item, FIRST_CASE_FOLDERS)
-        if is_first_case or _is_in(item, ("unit",)) or item.get_closest_marker("rule"):
-            has_fast_case.add(test)
-        else:
-            item.add_marker("slow")
-
-
-def mark_exhaustive(items: list[pytest.Item]) -> None:
-    """Add the marker `exhaustive` to two in three of the slow cases of each test that is marked `sampled`."""
-    seen = Counter[str]()
-    for item in items:
-        if item.get_closest_marker("sampled") and item.get_closest_marker("slow"):
-            test = item.nodeid.partition("[")[0]
-            if seen[test] % 3:
-                item.add_marker("exhaustive")
-            seen[test] += 1
-
-
-def refuse_slow_rule(test: pytest.Item) -> None:
-    """Fail the collection if a test function of a rule is marked `slow` as a whole."""
-    if test.get_closest_marker("rule") and _is_always_slow(test):
-        advice = "Give it a small case, and mark only the larger ones, with tiers.slow(…)."
-        pytest.fail(f"{test.name} tests a rule, so it must run in `make test`. {advice}", pytrace=False)
-
-
-def _is_always_slow(test: pytest.Item) -> bool:
-    for parameters in test.iter_markers("parametrize"):
-        cases = parameters.args[1]
-        if all(pytest.mark.slow in getattr(case, "marks", ()) for case in cases):
-            return True
-    return test.get_closest_marker("slow") is not None
-
-
-def _is_in(item: pytest.Item, folders: tuple[str, ...]) -> bool:
-    return item.nodeid.startswith(tuple(f"tests/{folder}/" for folder in folders))
+        if item.get_closest_marker("sampled"):
+            matrices[item.nodeid.partition("[")[0]].append(item)
+    left_out = set()
+    for test, cases in matrices.items():
+        # In their own order, every third case could have the same value of a parameter.
+        random.Random(test).shuffle(cases)
+        del cases[_sample_seed() % 3 :: 3]
+        left_out.update(cases)
+    return left_out

@@ -1,68 +1,67 @@
-"""The table of tiers in CONTRIBUTING.md holds."""
+"""The two tiers together run every test once, and the samples together run every case."""
+
+import os
 
 import pytest
 from support import tiers
+from support.deadlines import DEADLINE
+from support.processes import ROOT
 
-CONFTEST = """
+MATRIX = """
 import pytest
-from support import tiers
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
-    tiers.mark_slow(items)
-
-def pytest_generate_tests(metafunc):
-    tiers.refuse_slow_rule(metafunc.definition)
+@pytest.mark.sampled
+@pytest.mark.parametrize("case", range(9))
+def test_matrix(case): ...
 """
-
-TEST = """
-import pytest
-from support import tiers
-
-pytestmark = [{markers}]
-
-@pytest.mark.parametrize("case", [tiers.slow("large"), "first", "second"])
-def test_something(case):
-    pass
-"""
-
-RULE = "pytest.mark.rule('one-writer')"
-SLOW = "pytest.mark.slow"
 
 
 @pytest.fixture
-def make_test(pytester, monkeypatch):
-    monkeypatch.setattr(tiers, "FIRST_CASE_FOLDERS", ("live",))  # as with AGENTBOOK_ALL_PARTS
+def passed(pytester, monkeypatch):
+    """Return a function that runs pytest in a small project, and returns the names of the tests that passed."""
+    monkeypatch.setattr(tiers, "FAST", ("unit", "live/test_mixed.py::test_guard"))
+    pytester.makeini("[pytest]\nmarkers = sampled")
 
-    def run_first_tier(folder, markers):
-        pytester.makeini("[pytest]\nmarkers =\n  slow\n  rule")
-        pytester.makeconftest(CONFTEST)
-        pytester.makepyfile(**{f"tests/{folder}/test_sample": TEST.format(markers=markers)})
-        return pytester.inline_run("-m", "not slow", "--disable-plugin-autoload", "--import-mode=importlib")
+    def run(*arguments):
+        options = ["--disable-plugin-autoload", "--import-mode=importlib"]
+        reports, _, failures = pytester.inline_run(*options, *arguments, plugins=[tiers]).listoutcomes()
+        assert not failures
+        return [report.head_line for report in reports]
 
-    return run_first_tier
-
-
-@pytest.mark.parametrize(
-    ("folder", "markers", "cases"),
-    [
-        ("unit", "", ["first", "second"]),
-        ("unit", SLOW, []),
-        ("live", "", ["first"]),
-        ("live", RULE, ["first", "second"]),
-        ("crash", "", []),
-        ("crash", RULE, ["first", "second"]),
-    ],
-)
-def test_folder_and_markers_select_the_cases_of_make_test(make_test, folder, markers, cases):
-    recorder = make_test(folder, markers)
-    passed, _, failed = recorder.listoutcomes()
-    assert not failed
-    assert [report.head_line for report in passed] == [f"test_something[{case}]" for case in cases]
+    return run
 
 
-@pytest.mark.parametrize("marker", [SLOW, "pytest.mark.parametrize('size', [tiers.slow(1), tiers.slow(2)])"])
-def test_a_rule_cannot_leave_make_test(make_test, marker):
-    recorder = make_test("live", f"{RULE}, {marker}")
-    failures = [report.longreprtext for report in recorder.getfailedcollections()]
-    assert "test_something tests a rule" in "".join(failures)
+def test_each_test_is_in_one_tier_and_a_named_path_runs_completely(pytester, passed):
+    pytester.makepyfile(**{"unit/test_pure": "def test_pure(): ..."})
+    pytester.makepyfile(**{"live/test_mixed": "def test_guard(): ...\ndef test_guard_too(): ..."})
+    assert passed("--tier=fast") == ["test_guard", "test_pure"]
+    assert passed("--tier=slow") == ["test_guard_too"]
+    assert passed("--tier=fast", "live") == ["test_guard", "test_guard_too"]
+
+
+@pytest.mark.parametrize(("tier", "file"), [("fast", "live/test_other"), ("slow", "unit/test_other")])
+def test_a_file_of_the_other_tier_is_not_imported(pytester, passed, tier, file):
+    pytester.makepyfile(**{file: "raise ImportError"})
+    assert passed(f"--tier={tier}") == []
+
+
+def test_three_consecutive_seeds_run_every_case_once_and_are_printed(pytester, passed, monkeypatch, capsys):
+    pytester.makepyfile(test_matrix=MATRIX)
+    cases = []
+    for seed in ("7", "8", "9"):
+        monkeypatch.setenv("SAMPLE_SEED", seed)
+        cases += passed("--tier=slow")
+        assert f"SAMPLE_SEED={seed}" in capsys.readouterr().out
+    assert sorted(cases) == passed()
+
+
+def test_every_entry_of_the_fast_tier_exists():
+    for entry in tiers.FAST:
+        path, _, test = entry.partition("[")[0].partition("::")
+        assert (ROOT / path).exists()
+        assert not test or f"def {test}(" in (ROOT / path).read_text("utf-8"), entry
+
+
+def test_no_test_outlasts_an_expired_wait(pytestconfig):
+    limit = os.environ.get("PYTEST_TIMEOUT") or pytestconfig.getini("timeout")
+    assert int(limit) <= DEADLINE

@@ -1,4 +1,4 @@
-// AG-UI's own client for tests/gateway/test_agui.py: a line of JSON in for each request, lines of JSON out.
+// AG-UI's own client for tests/live/gateway/test_agui.py: a line of JSON in for each request, lines of JSON out.
 import { createInterface } from "node:readline";
 import { HttpAgent } from "@ag-ui/client";
 

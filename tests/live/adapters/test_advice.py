@@ -7,9 +7,9 @@ from contextlib import closing
 from types import ModuleType
 
 import pytest
-from providers.script import Answer
-from providers.server import ModelServer
 from support.library_shop import calls
+from support.providers.script import Answer
+from support.providers.server import ModelServer
 
 from agentbook import ConfigError, RunHalted, UsageError, journaled, journaled_tools
 

@@ -4,9 +4,9 @@ from contextlib import closing
 
 import openai
 import pytest
-from providers.script import Answer, Call
-from providers.server import ModelServer
 from support.deadlines import DEADLINE
+from support.providers.script import Answer, Call
+from support.providers.server import ModelServer
 
 from agentbook import FunctionAgent, journaled_tools
 

@@ -12,12 +12,12 @@ from collections import Counter
 from contextlib import suppress
 
 import pytest
-from agents import checkout
-from crash.side_by_side import beginning, cell
 from support.agent_hosts import AGENT_HOSTS, TOKENS, HostedTool
+from support.agents import checkout
 from support.deadlines import DEADLINE, NEVER
 from support.library_loops import LOOPS, SLOW_IMPORTS
 from support.processes import wait_until
+from support.side_by_side import beginning, cell
 from support.tiers import EXHAUSTIVE
 
 from agentbook import (
@@ -131,7 +131,7 @@ NOT_OF_AGENTS = {
     "after_wake",
     "after_reservation",
 }
-"""These need a workflow's saga or timer (tests/crash/test_failpoints.py), or an effect key (crash/effect_keys.py)."""
+"""These need a workflow's saga or timer (tests/crash/test_failpoints.py), or an effect key (soak/faults/effect_keys.py)."""
 
 SYNONYMS = {"after_step_attempt", "inside_step", "after_step_value", "after_append"}
 """An agent reaches these where it reaches another failpoint. The differential test crashes at every record."""
@@ -200,7 +200,7 @@ def test_after_a_kill_only_unrecorded_safe_work_is_repeated(place, name, fault):
         steers = [] if name.replace("_", "-") in LOOPS else ["hurry"]
         for steer in steers:
             run.steer(steer)
-        with crashlab.holder(f"agents.checkout:{name}", settings=place.settings, fault=fault) as victim:
+        with crashlab.holder(f"support.agents.checkout:{name}", settings=place.settings, fault=fault) as victim:
             approve_until(run, lambda: victim.state != "running" or run.info.ended)
             assert victim.wait(DEADLINE) == system.KILLED
         before = History(run.journal())

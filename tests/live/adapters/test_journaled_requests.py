@@ -14,11 +14,10 @@ import openai
 import pytest
 import requests
 from google import genai
-from providers.script import Answer, Call, Cut, Held, Refusal
-from providers.server import KEY, ModelServer
 from support.library_loops import Setup
 from support.library_shop import FINAL, ONCE, Shop
-from support.tiers import slow
+from support.providers.script import Answer, Call, Cut, Held, Refusal
+from support.providers.server import KEY, ModelServer
 
 from agentbook import AgentbookWarning, Budget, ConfigError, FunctionAgent, RunHalted, journaled, journaled_tools
 
@@ -268,7 +267,7 @@ async def test_a_session_of_aiohttp_keeps_its_middleware_and_sends_forms(book, p
 
 
 @pytest.mark.rule("no-credential-in-a-block")
-@pytest.mark.parametrize("post", [through_requests, slow(through_aiohttp), slow(through_httpx)])
+@pytest.mark.parametrize("post", [through_requests, through_aiohttp, through_httpx])
 def test_no_credential_is_stored_and_rotating_them_sends_nothing(book, provider, tmp_path, post):
     issued = []
 

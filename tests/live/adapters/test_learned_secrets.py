@@ -10,11 +10,11 @@ from contextlib import closing, suppress
 import pydantic_ai
 import pytest
 import requests
-from providers.script import Answer, Refusal
-from providers.server import ModelServer
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
 from support.deadlines import DEADLINE
+from support.providers.script import Answer, Refusal
+from support.providers.server import ModelServer
 
 from agentbook import Agent, FunctionAgent, ProviderModel, RunHalted, journaled, journaled_tools, workflow
 

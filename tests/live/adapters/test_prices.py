@@ -8,8 +8,7 @@ import pydantic_ai
 import pytest
 from genai_prices import Usage, calc_price
 from google import genai
-from providers.script import Answer
-from support.tiers import slow
+from support.providers.script import Answer
 
 from agentbook import Agent, Budget, Durable, FunctionAgent, ProviderModel, RunHalted, journaled
 
@@ -124,8 +123,8 @@ def ask_with_own_client(name, *, stream):
 
 @pytest.mark.rule("one-price")
 @pytest.mark.filterwarnings("ignore:.* is deprecated")  # old models have stable prices
-@pytest.mark.parametrize("stream", [True, slow(False)])
-@pytest.mark.parametrize("case", [name if name in ("router", "local") else slow(name) for name in REPLIES])
+@pytest.mark.parametrize("stream", [True, False])
+@pytest.mark.parametrize("case", REPLIES)
 def test_a_reply_costs_the_same_whichever_loop_asks(book, provider, case, stream):
     name, usage, tokens, cost = REPLIES[case]
     provider.say(Answer("Hello.", usage=usage))

@@ -1,4 +1,7 @@
-"""Operations, workspaces and agents of capabilities, as the harness uses them. `with_harness.py` tests the harness."""
+"""Operations, workspaces and agents of capabilities, as the harness uses them.
+
+`soak/libraries/test_harness.py` tests the harness itself.
+"""
 
 import asyncio
 

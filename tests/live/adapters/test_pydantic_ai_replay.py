@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 import anyio
 import pytest
 from fastmcp import FastMCP
-from providers import script
 from pydantic import BaseModel, Field
 from pydantic_ai import (
     Agent,
@@ -41,6 +40,7 @@ from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.native_tools import MCPServerTool
 from support.deadlines import DEADLINE, NEVER
 from support.processes import wait_until
+from support.providers import script
 
 import agentbook
 from agentbook import (

@@ -7,19 +7,19 @@ import pickle
 from pathlib import Path
 
 import pytest
-from agents import helpdesk
-from agents.helpdesk import Answer, calling, careful, pay, payer
-from agents.ledger import Ledger
 from google.genai.types import HttpRetryOptions
 from openai import AsyncOpenAI
-from providers import script
 from pydantic_ai import Agent, BinaryContent
 from pydantic_ai.models.google import GoogleModel
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.google import GoogleProvider
 from pydantic_ai.providers.openai import OpenAIProvider
+from support.agents import helpdesk
+from support.agents.helpdesk import Answer, calling, careful, pay, payer
+from support.agents.ledger import Ledger
 from support.deadlines import DEADLINE
 from support.processes import environment, python
+from support.providers import script
 
 import agentbook
 from agentbook import (
@@ -214,14 +214,13 @@ def test_a_saga_above_it_names_the_calls_that_it_cannot_undo(new_book):
         new_book().start(boss, "go", saga=True).wait()
 
 
-@pytest.mark.slow
 def test_a_worker_takes_over_after_a_kill_and_makes_the_deps_anew(new_book, ledger):
     book, given = new_book(ack_wait=1), {"customer": 7, "text": "go"}
     with crashlab.holder(
         helpdesk.for_customers, engine=False, fault="after_result:pay", start="r", input=given
     ) as first:
         first.wait()
-    command = "import runpy; runpy.run_module('agentbook', run_name='__main__')", "worker", "agents.helpdesk"
+    command = "import runpy; runpy.run_module('agentbook', run_name='__main__')", "worker", "support.agents.helpdesk"
     with python(*command, env=environment(book.settings), cwd=Path(__file__).parents[2]):
         assert book.get("r").wait() == "go | paid | customer 7"
     assert (ledger.count("pay"), ledger.count("model")) == (1, 3)

@@ -3,13 +3,12 @@
 import threading
 
 import pytest
-from providers.script import Answer, Call
-from providers.server import ModelServer
 from support.deadlines import DEADLINE
 from support.library_loops import Setup, openai_loop
 from support.processes import wait_until
+from support.providers.script import Answer, Call
+from support.providers.server import ModelServer
 from support.steered_loops import outline
-from support.tiers import slow
 
 from agentbook import Agent, FunctionAgent, OperationRejected, RunHalted, journaled_tools
 from agentbook import open as open_book
@@ -65,7 +64,7 @@ def halted(run):
 
 
 @pytest.mark.parametrize("rejected", ["hack late", "hack early"])
-@pytest.mark.parametrize("earlier", [["Hello."], slow([])])
+@pytest.mark.parametrize("earlier", [["Hello."], []])
 def test_a_stop_leaves_the_rejected_message_out_and_the_queued_one_is_answered(book, desk, earlier, rejected):
     run = book.start(desk.agent, [*earlier, rejected][0], run_id="r", conversation=True)
     if earlier:
@@ -92,7 +91,6 @@ def test_the_calls_for_a_rejected_message_are_not_repeated_unasked(book, desk):
     assert ("may repeat refund(cents=50)" in approval.prompt, desk.paid) == (True, [50])
 
 
-@pytest.mark.slow
 def test_a_stop_ends_an_answer_that_is_rejected_meanwhile(book, desk):
     reached, released = threading.Event(), threading.Event()
     desk.before_rejection = lambda: (reached.set(), released.wait(DEADLINE))

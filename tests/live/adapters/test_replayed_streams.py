@@ -17,12 +17,12 @@ import pytest
 from google import genai
 from hypothesis import example, given, settings
 from openai.lib.streaming.chat import ChatCompletionStreamState
-from providers.server import KEY, ModelServer
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
 from support import generated_streams as streams
 from support.generated_streams import Part, Reply, as_response
 from support.library_loops import Setup
+from support.providers.server import KEY, ModelServer
 from support.tiers import slow, times
 
 from agentbook import Durable, ModelError, ResumeHalt, journaled, journaled_tools
@@ -269,7 +269,7 @@ def check_failed_request(provider, ask):
 
 
 @pytest.mark.rule("reported-failure")
-@pytest.mark.parametrize("case", [name if name == "finish reason" else slow(name) for name in FAILED_REPLIES])
+@pytest.mark.parametrize("case", FAILED_REPLIES)
 def test_a_reply_that_reports_a_failure_is_a_failed_request(book, provider, case):
     path, reply = FAILED_REPLIES[case]
     provider.routes[path] = lambda _: reply
@@ -277,7 +277,7 @@ def test_a_reply_that_reports_a_failure_is_a_failed_request(book, provider, case
 
 
 @pytest.mark.rule("reported-failure")
-@pytest.mark.parametrize("case", [name if name == "error" else slow(name) for name in FAILED_STREAMS])
+@pytest.mark.parametrize("case", FAILED_STREAMS)
 def test_a_stream_that_reports_a_failure_is_a_failed_request(book, provider, case):
     name, last = FAILED_STREAMS[case]
     api = APIS[name]

@@ -9,12 +9,11 @@ from pathlib import Path
 import openai
 import pytest
 import requests
-from providers.script import Answer
-from providers.server import ModelServer
 from support.library_loops import Setup, openai_loop
 from support.library_shop import FINAL, Shop
 from support.processes import wait_until
-from support.tiers import slow
+from support.providers.script import Answer
+from support.providers.server import ModelServer
 
 from agentbook import FunctionAgent, journaled, journaled_tools
 from agentbook.adapters.any_library.routes import IGNORED_FIELDS
@@ -130,13 +129,13 @@ def execute(provider, *sent, run="r"):
         (chat("Help.", "a"), chat("Help.", "b"), "messages[1].content: 'a' → 'b'"),
         (chat("Help.", "a"), chat("Help.", "a", temperature=0.5), "temperature: nothing → 0.5"),
         (searching("a"), searching("b"), "tools"),
-        slow(chat("At 9.", "a"), chat("At 10.", "a"), "messages[0].content: 'At 9.' → 'At 10.'"),
-        slow(chat("Help.", "a"), chat("Help.", "a", model="o3"), "model: 'gpt-5' → 'o3'"),
-        slow(responses(instructions="a"), responses(instructions="b"), "instructions: 'a' → 'b'"),
-        slow(responses(instructions="a"), responses(), "instructions: 'a' → ''"),
-        slow(gemini("a"), gemini("b"), "contents[0].parts[0].text: 'a' → 'b'"),
-        slow(gemini("a"), gemini("a", "streamGenerateContent?alt=sse"), "the URL's path or query"),
-        slow(embedding("a"), embedding("b"), "input: 'a' → 'b'"),
+        (chat("At 9.", "a"), chat("At 10.", "a"), "messages[0].content: 'At 9.' → 'At 10.'"),
+        (chat("Help.", "a"), chat("Help.", "a", model="o3"), "model: 'gpt-5' → 'o3'"),
+        (responses(instructions="a"), responses(instructions="b"), "instructions: 'a' → 'b'"),
+        (responses(instructions="a"), responses(), "instructions: 'a' → ''"),
+        (gemini("a"), gemini("b"), "contents[0].parts[0].text: 'a' → 'b'"),
+        (gemini("a"), gemini("a", "streamGenerateContent?alt=sse"), "the URL's path or query"),
+        (embedding("a"), embedding("b"), "input: 'a' → 'b'"),
     ],
 )
 def test_a_miss_names_the_first_field_that_differs(book, provider, misses, recorded, new, line):

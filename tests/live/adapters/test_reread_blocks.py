@@ -7,11 +7,11 @@ from contextlib import suppress
 
 import pydantic_ai
 import pytest
-from providers.script import Answer, Call
-from providers.server import ModelServer
 from support.library_loops import Setup, openai_loop
 from support.library_shop import Crash
 from support.processes import wait_until
+from support.providers.script import Answer, Call
+from support.providers.server import ModelServer
 from support.pydantic_ai_agents import Shop
 
 from agentbook import AgentbookWarning, Durable, journaled, journaled_tools

@@ -7,11 +7,10 @@ import openai
 import pydantic_ai
 import pytest
 import requests
-from providers.script import Answer
-from providers.server import KEY, ModelServer
 from pydantic_ai.capabilities import ResolveModelId
 from pydantic_ai.models.test import TestModel
-from support.tiers import slow
+from support.providers.script import Answer
+from support.providers.server import KEY, ModelServer
 
 import agentbook
 from agentbook import Agent, ConfigError, Durable, FunctionAgent, ProviderModel, RunHalted, journaled, tool
@@ -130,7 +129,7 @@ def test_a_block_that_asks_two_servers_gets_the_reply_of_each(servers):
 
 @pytest.mark.rule("request-identity-needs-no-key")
 @pytest.mark.parametrize("build", [unchecked_agent, pydantic_agent])
-@pytest.mark.parametrize("model", ["openai:gpt-5", "anthropic:claude-sonnet-5-5", slow("google:gemini-3.8-flash")])
+@pytest.mark.parametrize("model", ["openai:gpt-5", "anthropic:claude-sonnet-5-5", "google:gemini-3.8-flash"])
 def test_a_request_has_the_same_identity_without_a_key(book, servers, monkeypatch, intercept, build, model):
     monkeypatch.delenv("OPENAI_BASE_URL")  # with it, OpenAI's client needs no key
     asked = intercept(model, Halt(ConfigError("at the gate")))

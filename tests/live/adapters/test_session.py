@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 import anthropic
 import openai
 import pytest
-from providers import script
 from support.deadlines import DEADLINE
 from support.processes import wait_until
+from support.providers import script
 
 from agentbook import OutcomeUnknown, ResumeHalt, StepMismatch, UsageError
 from agentbook.adapters.api import AdapterCall, AdapterReply, AdapterResult, AgentSession, ToolPolicy

@@ -9,11 +9,11 @@ from contextlib import suppress
 
 import openai
 import pytest
-from providers.script import Answer, Call, Refusal
-from providers.server import ModelServer
 from support.deadlines import DEADLINE
 from support.library_loops import Setup, openai_loop
 from support.processes import wait_until
+from support.providers.script import Answer, Call, Refusal
+from support.providers.server import ModelServer
 from support.steered_loops import outline
 
 import agentbook

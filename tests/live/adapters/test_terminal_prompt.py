@@ -9,7 +9,7 @@ from support.processes import environment
 
 pexpect = pytest.importorskip("pexpect")
 
-pytestmark = [pytest.mark.slow, pytest.mark.posix]
+pytestmark = pytest.mark.posix
 
 SCRIPT = """
 from agentbook import journaled

@@ -11,9 +11,9 @@ import httpx2
 import openai
 import pandas as pd
 import pytest
-from providers.script import Answer
-from providers.server import ModelServer
 from support.library_loops import Setup
+from support.providers.script import Answer
+from support.providers.server import ModelServer
 
 import agentbook
 from agentbook import AgentbookWarning, journaled, journaled_tools

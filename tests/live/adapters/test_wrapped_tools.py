@@ -8,13 +8,13 @@ from contextlib import closing, nullcontext
 
 import openai
 import pytest
-from providers.script import Answer
-from providers.server import ModelServer
 from pydantic_evals import Case, Dataset
 from support.deadlines import DEADLINE
 from support.library_loops import Setup, openai_loop
 from support.library_shop import calls
 from support.processes import wait_until
+from support.providers.script import Answer
+from support.providers.server import ModelServer
 
 from agentbook import AgentbookWarning, ConfigError, FunctionAgent, journaled, journaled_tools, tool
 from agentbook.adapters.any_library.advice import wrapping

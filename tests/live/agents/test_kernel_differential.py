@@ -64,8 +64,7 @@ def assert_equal_or_told(cells, found, expected, restart):
 
 
 @pytest.mark.rule("kernel-is-like-a-notebook")
-@pytest.mark.parametrize(("seed", "count"), [(0, 2), *(tiers.slow(seed, 8) for seed in range(1, 1 + tiers.times(10)))])
-@pytest.mark.timeout(5 * DEADLINE)  # a long series of cells and restarts
+@pytest.mark.parametrize(("seed", "count"), [(0, 2), *((seed, 8) for seed in range(1, 1 + tiers.times(10)))])
 def test_cells_behave_as_in_ipython_or_the_restart_is_announced(new_book, monkeypatch, tmp_path, seed, count):
     """Each call meets one of the events. Four consecutive seeds try every event at every call."""
     monkeypatch.setattr(kernel_pool, "MOST_KERNELS", 1)
@@ -137,7 +136,7 @@ print(json.dumps([found, os.getpid(), random.random(), np.random.rand()]))
 
 
 @pytest.mark.rule("runs-share-no-kernel")
-@pytest.mark.parametrize("rows", [3, tiers.slow(50)])
+@pytest.mark.parametrize("rows", [3, 50])
 def test_no_row_of_a_batch_finds_what_another_has_left(new_book, monkeypatch, rows):
     monkeypatch.setattr(kernel_pool, "MOST_KERNELS", rows // 3)
 

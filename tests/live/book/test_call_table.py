@@ -95,7 +95,6 @@ def test_the_table_has_the_calls_of_every_kind_of_run(book, monkeypatch):
     pd.testing.assert_frame_equal(book.calls(values=True), table)
 
 
-@pytest.mark.slow
 def test_the_table_shows_what_a_crash_has_left(book):
     crashlab.holder(boss, start="crashed", input="good", fault="inside_tool:refund", settings=book.settings).wait()
     assert_agrees(book)
@@ -187,7 +186,6 @@ def test_an_unreadable_run_is_omitted_with_a_warning(book):
     book.core.service.call(connection.purge, RUNS, connection.names.run("damaged"))  # it would fail the audit
 
 
-@pytest.mark.slow
 def test_the_cli_exports_inert_csv_and_exact_json(book):
     hostile = "=1+1\x1b[2J"
     finished(book, clerk, hostile, "order")

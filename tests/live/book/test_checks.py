@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pydantic_ai
 import pytest
-from providers.script import Answer, Call
 from pydantic import BaseModel, field_validator
 from support import planned_agents
 from support.deadlines import DEADLINE
 from support.planned_agents import log, logged, planned_agent, planned_model, planned_pydantic_agent
 from support.processes import environment, wait_until
+from support.providers.script import Answer, Call
 
 import agentbook
 from agentbook import (
@@ -136,7 +136,6 @@ with agentbook.open() as book:
 
 @pytest.mark.skipif(sys.platform == "win32", reason="it sends SIGKILL")
 @pytest.mark.rule("a-check-leaves-no-trace")
-@pytest.mark.timeout(5 * DEADLINE)  # a process for each read
 def test_a_kill_in_any_read_of_a_check_leaves_the_recorded_run_as_it_was(book, tmp_path):
     (tmp_path / "cell.py").write_text(KILLED)
     variables = environment(book.settings) | {"PYTHONPATH": str(Path(planned_agents.__file__).parents[1])}

@@ -53,7 +53,6 @@ def test_a_run_without_a_worker_is_announced_and_outlives_its_client(book, clien
     assert book.get("r").wait() == "Hello."
 
 
-@pytest.mark.slow  # it imports the provider's SDK
 def test_a_client_needs_no_api_key(client, monkeypatch):
     monkeypatch.delenv("ANTHROPIC_API_KEY", raising=False)
     run = client.start(Agent("greeter", model="anthropic:claude-sonnet-4-5"), "Hi.")

@@ -7,7 +7,6 @@ from contextlib import closing, redirect_stderr, suppress
 from datetime import UTC, date, datetime, timedelta
 
 import pytest
-from support import tiers
 from support.big_books import copy_runs, messages_read
 from support.deadlines import NEVER
 from support.processes import wait_until
@@ -55,7 +54,7 @@ def ids(runs):
     return [info.id for info in runs]
 
 
-@pytest.mark.parametrize("size", [500, tiers.slow(20_000)])
+@pytest.mark.parametrize("size", [500, 20_000])
 def test_listings_read_few_snapshots_of_a_big_book(unaudited, size):
     oldest = unaudited.start(asks, run_id="oldest")
     wait_until(lambda: oldest.status == "waiting")
@@ -85,7 +84,7 @@ def test_listings_read_few_snapshots_of_a_big_book(unaudited, size):
         assert cheaply(call, LiveRuns(book).dashboard, 25, RunQuery()).more == size + 1 - 25
 
 
-@pytest.mark.parametrize("size", [200, tiers.slow(20_000)])
+@pytest.mark.parametrize("size", [200, 20_000])
 def test_a_lost_dispatch_is_repaired_in_the_first_pass(unaudited, monkeypatch, size):
     book = unaudited
     monkeypatch.setattr(periodic_repair, "AT_ONCE", size // 20)

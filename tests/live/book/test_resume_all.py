@@ -3,8 +3,8 @@
 import json
 
 import pytest
-from agents import held
-from agents.ledger import Ledger
+from support.agents import held
+from support.agents.ledger import Ledger
 from support.halting_agents import asks, calling, charge, look, send, start_with_bug
 from support.processes import wait_until
 from typer.testing import CliRunner
@@ -67,7 +67,7 @@ def test_a_limit_is_changed_only_for_the_runs_that_reached_it(book):
 def test_a_run_is_resumed_only_once_its_process_is_gone(book, agentbook_settings, tmp_path, monkeypatch):
     monkeypatch.setenv("LEDGER", str(tmp_path / "ledger"))
     ledger = Ledger(tmp_path / "ledger")
-    with crashlab.holder("agents.held:agent", settings=agentbook_settings, start="r", input="hi") as child:
+    with crashlab.holder("support.agents.held:agent", settings=agentbook_settings, start="r", input="hi") as child:
         wait_until(lambda: ledger.count("hold") == 1)
         assert reasons(book.resume_all().skipped) == {"r": None}
         child.kill()

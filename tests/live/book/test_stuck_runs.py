@@ -7,8 +7,8 @@ import sys
 from functools import partial
 
 import pytest
-from agents import held
-from agents.ledger import Ledger
+from support.agents import held
+from support.agents.ledger import Ledger
 from support.deadlines import NEVER
 from support.halting_agents import asks, calling, charge, look, send, start_with_bug
 from support.handler_runs import snapshot
@@ -96,7 +96,6 @@ def test_the_advised_command_continues_the_run(book, provoke, kinds):
     wait_until(lambda: book.get("r").status == "completed")
 
 
-@pytest.mark.slow
 def test_the_advised_command_recovers_the_run_of_a_dead_worker(new_book, tmp_path, monkeypatch):
     monkeypatch.setitem(Engine.__init__.__kwdefaults__, "reconcile_every", NEVER)
     monkeypatch.setenv("LEDGER", str(tmp_path / "ledger"))
@@ -111,7 +110,6 @@ def test_the_advised_command_recovers_the_run_of_a_dead_worker(new_book, tmp_pat
     assert book.get("r").wait() == held.ANSWER
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("version", "kind"), [(None, "no_worker"), ("1", "no_version")])
 def test_the_advised_worker_continues_the_run(new_book, tmp_path, monkeypatch, version, kind):
     monkeypatch.setattr(sys, "path", list(sys.path))

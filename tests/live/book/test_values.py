@@ -19,7 +19,6 @@ from pydantic_core import PydanticCustomError
 from support.deadlines import DEADLINE, NEVER
 from support.processes import environment
 from support.reasons import raises_reason
-from support.tiers import slow
 from typer.testing import CliRunner
 
 import agentbook
@@ -316,9 +315,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.parametrize(
-    "shop", ["load_source('shop.py')", slow("load_source('shop.ipynb')"), slow("vars(__import__('shop'))")]
-)
+@pytest.mark.parametrize("shop", ["load_source('shop.py')", "load_source('shop.ipynb')", "vars(__import__('shop'))"])
 def test_the_classes_of_a_script_are_those_of_its_code_in_any_other_process(book, tmp_path, monkeypatch, shop):
     def python(*arguments):
         done = subprocess.run([sys.executable, *arguments], cwd=tmp_path, capture_output=True, text=True, check=False)

@@ -10,8 +10,8 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
-from agents import held
-from agents.ledger import Ledger
+from support.agents import held
+from support.agents.ledger import Ledger
 from support.deadlines import DEADLINE, NEVER
 from support.processes import python, wait_until
 
@@ -172,7 +172,6 @@ def test_a_run_without_a_worker_reports_which_one_is_needed(book, told, waiting)
     book.register(clerk)
 
 
-@pytest.mark.slow
 def test_a_run_of_a_dead_process_reports_when_and_how_it_recovers(new_book, told, waiting, tmp_path, monkeypatch):
     monkeypatch.setenv("LEDGER", str(tmp_path / "ledger"))
     book = new_book(ack_wait=600)
@@ -200,7 +199,6 @@ with agentbook.open(dir=DIR, durability="process", namespace=NAMESPACE) as book:
 """
 
 
-@pytest.mark.slow
 def test_the_command_printed_on_a_terminal_works(agentbook_settings, tmp_path):
     names = {"DIR": str(agentbook_settings.dir), "NAMESPACE": agentbook_settings.namespace}
     script = "".join(f"{name} = {value!r}\n" for name, value in names.items()) + SCRIPT

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 from support.deadlines import DEADLINE, NEVER
 from support.processes import wait_until
-from support.tiers import slow
 
 from agentbook.base.errors import ConfigError, UsageError
 from agentbook.book.run import snapshot_of
@@ -135,7 +134,6 @@ def test_sigterm_drains_the_turn_in_flight(book, folder, start):
     assert {claim.delivery for claim in claims(run)} == {1}
 
 
-@pytest.mark.slow
 def test_second_signal_releases_the_turn_to_another_worker(new_book, folder, start, monkeypatch):
     monkeypatch.setitem(Engine.__init__.__kwdefaults__, "reconcile_every", NEVER)
     book = new_book(ack_wait=NEVER)
@@ -154,7 +152,6 @@ def test_second_signal_releases_the_turn_to_another_worker(new_book, folder, sta
     assert len(claims(run)) == 3  # two of the first turn, one of the second
 
 
-@pytest.mark.slow
 def test_import_error_shows_only_the_users_frames(book, folder):
     (folder / "bad.py").write_text("import gc\nprint('threshold', gc.get_threshold()[0])\n1 / 0")
     with a_worker(book, folder, "bad.py") as worker:
@@ -163,7 +160,6 @@ def test_import_error_shows_only_the_users_frames(book, folder):
     assert [Path(line.split('"')[1]).name for line in text.splitlines() if 'File "' in line] == ["bad.py"]
 
 
-@pytest.mark.slow
 def test_import_error_exits_despite_a_running_thread(book, folder):
     (folder / "bad.py").write_text("import threading\nthreading.Thread(target=threading.Event().wait).start()\n1 / 0")
     with a_worker(book, folder, "bad.py") as worker:
@@ -231,8 +227,8 @@ def test_invalid_notebook_source_is_rejected_with_advice(book, folder, cells, sa
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        slow(["nothing_here"], "module 'nothing_here'"),
-        slow(["nothing.py"], "no file nothing.py"),
+        (["nothing_here"], "module 'nothing_here'"),
+        (["nothing.py"], "no file nothing.py"),
         (["agents.py", "--types", "typist"], "has no type typist; it has: clerk, count"),
     ],
 )

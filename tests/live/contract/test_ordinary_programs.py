@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 from live.contract.ordinary_programs import PROGRAMS, REJECTED, clean_up_on_cancel, search, world
 from live.contract.plain_python import run_as_plain_python
-from support import tiers
 from support.code_timeouts import outlast_timeout
 from support.processes import wait_until
 
@@ -70,7 +69,7 @@ def warning_of(run):
 
 
 @pytest.mark.rule("plain-python")
-@pytest.mark.parametrize("waits", ["in place", tiers.slow("replayed")])
+@pytest.mark.parametrize("waits", ["in place", "replayed"])
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_program_does_what_it_does_in_plain_python(new_book, name, waits):
     program = PROGRAMS[name]

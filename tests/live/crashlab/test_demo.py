@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from support.deadlines import DEADLINE
 from support.processes import naming, wait_until
-from support.tiers import EXHAUSTIVE, slow
+from support.tiers import EXHAUSTIVE
 
 from agentbook.base.failpoints import TURN_FAILPOINTS
 
@@ -74,7 +74,6 @@ REACHED = [each for each in TURN_FAILPOINTS if each != "after_spill"]  # none of
 
 
 # tests/crash/test_matrix.py has every failpoint. These differ in what the demo reports.
-@pytest.mark.slow
 @pytest.mark.parametrize("failpoint", REACHED if EXHAUSTIVE else ["before_claim", "after_intent", "after_commit"])
 def test_guarantees_hold_wherever_the_process_is_killed(tmp_path, failpoint):
     code, said = demo(tmp_path, "--crash", failpoint)
@@ -83,7 +82,6 @@ def test_guarantees_hold_wherever_the_process_is_killed(tmp_path, failpoint):
     assert_fits_one_screen(said)
 
 
-@pytest.mark.slow
 def test_failpoint_accepts_an_iteration_and_a_tool(tmp_path):
     code, said = demo(tmp_path, "--crash", "after_result@2:notify")
     assert code == 0, said
@@ -97,7 +95,6 @@ def test_without_a_crash_the_refund_is_certain(tmp_path):
     assert "killed" not in said
 
 
-@pytest.mark.slow
 def test_demo_whose_agent_repeats_the_refund_exits_1_and_names_the_guarantee(tmp_path):
     code, said = demo(tmp_path, code=CARELESS)
     assert code == 1
@@ -105,7 +102,7 @@ def test_demo_whose_agent_repeats_the_refund_exits_1_and_names_the_guarantee(tmp
     nothing_left(tmp_path)
 
 
-@pytest.mark.parametrize("failpoint", ["after_spill", slow("after_claim@9"), slow("inside_tool:nobody")])
+@pytest.mark.parametrize("failpoint", ["after_spill", "after_claim@9", "inside_tool:nobody"])
 def test_unreached_failpoint_is_an_error(tmp_path, failpoint):
     code, said = demo(tmp_path, "--crash", failpoint)
     assert code == 2
@@ -113,14 +110,13 @@ def test_unreached_failpoint_is_an_error(tmp_path, failpoint):
     nothing_left(tmp_path)
 
 
-@pytest.mark.parametrize("wrong", ["nowhere", slow("after_claim@x")])
+@pytest.mark.parametrize("wrong", ["nowhere", "after_claim@x"])
 def test_unknown_failpoint_error_lists_the_valid_ones(tmp_path, wrong):
     code, said = demo(tmp_path, "--crash", wrong)
     assert code == 2
     assert "inside_tool" in said
 
 
-@pytest.mark.slow
 def test_kept_store_can_be_inspected_and_is_not_overwritten(tmp_path):
     keep = tmp_path / "kept"
     code, said = demo(tmp_path, "--keep", str(keep))

@@ -6,11 +6,11 @@ import pydantic_ai
 import pytest
 from bs4 import BeautifulSoup
 from google import genai
-from providers.script import Answer, Code, Refusal, Search
-from providers.server import KEY
 from pydantic_ai.capabilities import NativeTool
 from support.deadlines import NEVER
 from support.processes import wait_until
+from support.providers.script import Answer, Code, Refusal, Search
+from support.providers.server import KEY
 
 import agentbook
 from agentbook import Agent, ModelReply, ProviderModel, RetryPolicy, RunHalted, ScriptedModel, ToolCall, tool

@@ -8,9 +8,9 @@ from datetime import date
 import pydantic
 import pydantic_ai
 import pytest
-from providers.script import Answer, Call, Refusal
-from providers.server import KEY
 from pydantic_ai.capabilities import ProcessHistory
+from support.providers.script import Answer, Call, Refusal
+from support.providers.server import KEY
 from support.tiers import times
 
 import agentbook

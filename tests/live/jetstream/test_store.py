@@ -212,7 +212,6 @@ async def test_store_in_use_by_another_server(tmp_path, used):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere psutil lists the files")
-@pytest.mark.slow
 def test_user_of_the_store_is_found_while_it_opens_and_closes_other_files(tmp_path):
     folder = Folder(tmp_path)
     folder.store.mkdir()

@@ -25,10 +25,9 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from providers.script import Answer, Call
 from support import docstring_shop as shop
-from support.deadlines import DEADLINE
 from support.processes import environment
+from support.providers.script import Answer, Call
 
 import agentbook
 from agentbook import crashlab
@@ -86,7 +85,7 @@ def check(example, **names):
 
 
 def write_files(source, request):
-    shutil.copy(TESTS / "agents" / "mcp_server.py", "shop_server.py")
+    shutil.copy(TESTS / "support/agents" / "mcp_server.py", "shop_server.py")
     shutil.copy(TESTS / "unit" / "crashlab" / "tutorial" / "fence_solutions.py", "solutions.py")
     Path("chart.png").write_bytes(b"\x89PNG\r\n\x1a\n")
     if "order-42.jsonl" in source:
@@ -136,9 +135,7 @@ def test_the_examples_that_need_no_book(agent):
         check(example, agent=agent)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("example", LIVE, ids=lambda example: example.name)
-@pytest.mark.timeout(5 * DEADLINE)  # the example of `explore` runs dozens of trials
 def test_an_example_that_uses_a_book_or_files(example, project, book, agent, request):
     source = source_of(example)
     used = re.findall(r"(?<![\w.])(run|halted_run)\.", source)
@@ -147,7 +144,6 @@ def test_an_example_that_uses_a_book_or_files(example, project, book, agent, req
     check(example, book=book, agent=agent, stricter=shop.billing("Be brief."), **fixtures)
 
 
-@pytest.mark.slow
 @pytest.mark.posix
 def test_the_example_of_a_crash_kills_its_process(book, settings):
     [example] = [example for example in EXAMPLES if example.name == KILLS_ITS_PROCESS]

@@ -22,10 +22,10 @@ from types import ModuleType
 
 import pytest
 import typer
-from providers.script import Answer, Call
 from support.documented_code import BLOCK, ROOT, blocks, text
 from support.kernels import Kernel
 from support.processes import environment, naming, wait_until
+from support.providers.script import Answer, Call
 
 import agentbook
 from agentbook import crashlab
@@ -38,9 +38,9 @@ DOCUMENTS = [path.relative_to(ROOT) for path in (ROOT / "docs").rglob("*.md")]
 PAGES = ["README.md", *sorted(path.as_posix() for path in DOCUMENTS if "node_modules" not in path.parts)]
 USER_PAGES = [page for page in PAGES if not page.startswith(("docs/contributing/", "docs/internals/"))]
 PYDANTIC_AI = "docs/how-to/pydantic-ai.md"
-"""Its `ipython` blocks need the harness, so `tests/live/adapters/with_harness.py` runs them."""
+"""Its `ipython` blocks need the harness, so `tests/soak/libraries/test_harness.py` runs them."""
 LIBRARY_CONVERSATIONS = "docs/how-to/library-conversations.md"
-"""`tests/crash/library_conversations.py` runs each of its sections, in the environment of that library."""
+"""`tests/soak/libraries/test_conversations.py` runs each of its sections, in the environment of that library."""
 ANY_LIBRARY = "docs/how-to/any-library.md"
 """It skips the blocks that need another library. `make soak NAME=libraries` installs those, and runs every block."""
 CONVERSATION = (Answer(calls=(Call("refund", {"order": 42}),)), Answer("Order 42 is refunded."), Answer("On Monday."))
@@ -106,7 +106,6 @@ def test_the_page_of_other_libraries_prints_what_it_says_and_a_replay_sends_noth
         assert (printed.splitlines(), not provider.asked) == (re.findall(r"(?m)^ *#> (.*)", code), is_replay)
 
 
-@pytest.mark.slow
 def test_the_pydantic_ai_agent_answers_in_a_script_a_book_and_a_web_service(settings, provider, tmp_path):
     """The page runs in its own process, because its agent and its implicit book stay open until the process exits."""
     module, *examples = blocks(PYDANTIC_AI, "python")
@@ -143,7 +142,6 @@ def test_the_documented_agent_loop_resumes_after_a_kill_and_reads_a_follow_up(bo
     assert (tmp_path / "done").read_text().split() == ["model", "search", "model", "refund", "model", "model"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("page", [page for page in PAGES if has_untested_cells(page) and page != PYDANTIC_AI])
 def test_the_cells_of_a_page_run_in_a_kernel(page, settings, tmp_path):
     for name in ("penguins.csv", "analyst.jsonl"):  # the README's reader is in the folder of `agentbook lab`

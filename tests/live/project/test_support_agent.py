@@ -9,16 +9,12 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.deadlines import DEADLINE
 from support.processes import environment
-from support.tiers import slow
 
 ROOT = Path(__file__).parents[3]
 EXAMPLE = ROOT / "notebooks/support_agent"
 PAGE = (ROOT / "docs/how-to/support-agent.md").read_text("utf-8")
 PYTEST = ("-m", "pytest", "-qx", "--color=no")
-
-pytestmark = pytest.mark.timeout(5 * DEADLINE)  # a test here runs a whole pytest session, or dozens of trials
 
 
 @pytest.fixture
@@ -45,19 +41,17 @@ def test_the_page_quotes_the_files():
         assert code in (EXAMPLE / name).read_text("utf-8")
 
 
-@pytest.mark.parametrize("selection", ["two_tickets", slow("any_point"), slow("not two_tickets and not any_point")])
+@pytest.mark.parametrize("selection", ["two_tickets", "any_point", "not two_tickets and not any_point"])
 def test_its_own_tests_pass(copy, selection):
     python(*PYTEST, "-k", selection)
 
 
-@pytest.mark.slow
 def test_its_crash_test_fails_if_the_refund_is_declared_safe(copy):
     source = copy / "support.py"
     source.write_text(re.sub(r"(?s)@tool\(\n.*?\n\)", '@tool(replay="safe")', source.read_text()))
     assert "[3400, 3400] == [3400]" in python(*PYTEST, "-k", "crash_after_the_payment", exit_code=1)
 
 
-@pytest.mark.slow
 def test_its_notebook_shows_the_same_payments_in_a_second_kernel(copy):
     for _ in range(2):
         python(*PYTEST, "-p", "nbval.plugin", "--nbval", "--nbval-current-env", "support.ipynb")
@@ -72,7 +66,6 @@ def bank(copy, monkeypatch):
         bank.shutdown()
 
 
-@pytest.mark.slow
 def test_a_worker_finishes_an_approved_ticket(bank, book):
     submit, approve = map(shlex.split, re.findall(r"(?m)^(?:python submit|agentbook approve).*", PAGE))
     with subprocess.Popen([sys.executable, "-m", "agentbook", "worker", "support.py"]) as worker:
@@ -86,7 +79,6 @@ def test_a_worker_finishes_an_approved_ticket(bank, book):
     assert bank.paid(45) == [21900]
 
 
-@pytest.mark.slow
 def test_without_a_worker_a_submitted_ticket_waits_for_one(bank, book):
     with subprocess.Popen([sys.executable, "submit.py", "t", "Hello."], stderr=subprocess.PIPE, text=True) as script:
         try:

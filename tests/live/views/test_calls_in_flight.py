@@ -10,10 +10,10 @@ import openai
 import pydantic_ai
 import pytest
 from google import genai
-from providers.script import Answer, Call, Held, Search
 from rich.console import Console
 from support.deadlines import DEADLINE
 from support.processes import wait_until
+from support.providers.script import Answer, Call, Held, Search
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, python_tool, sub_agent, tool, workflow

@@ -16,7 +16,6 @@ def only_keys(monkeypatch):
         monkeypatch.setenv(f"{prefix}API_KEY", "a-key-that-is-long-enough")
 
 
-@pytest.mark.slow  # it imports every SDK
 @pytest.mark.parametrize("address", [None, "http://gateway.test:81/team/v1"])
 @pytest.mark.parametrize("provider", PROVIDERS)
 def test_the_server_and_the_secrets_are_those_of_the_client(monkeypatch, provider, address):

@@ -10,11 +10,11 @@ from contextlib import aclosing
 
 import pytest
 from hypothesis import given, settings
-from providers.script import Answer, Call, Cut, Refusal
-from providers.server import KEY
 from pydantic_ai.models import infer_model
 from pydantic_ai.models.test import TestModel
 from support.generated_streams import Part, Reply, as_response, chat_events, replies
+from support.providers.script import Answer, Call, Cut, Refusal
+from support.providers.server import KEY
 from support.tiers import times
 
 from agentbook import Agent

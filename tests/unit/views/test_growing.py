@@ -6,7 +6,7 @@ import random
 
 import pytest
 from support import views_stories
-from support.tiers import slow, times
+from support.tiers import times
 from support.views_stories import Story
 
 from agentbook import RetryPolicy
@@ -186,7 +186,7 @@ def test_incremental_views_of_random_journals_match_a_full_build(seed):
     same_at_every_record(story, [chance.randrange(64) for _ in range(17)])
 
 
-@pytest.mark.parametrize("seed", [0, *map(slow, range(1, times(20)))])
+@pytest.mark.parametrize("seed", range(times(20)))
 def test_incremental_view_of_a_long_turn_matches_a_full_build(seed):
     """Most columns are reused, but some events change a column far from the end."""
     chance = random.Random(seed)

@@ -10,10 +10,8 @@ from collections import defaultdict
 from itertools import combinations, product
 
 import pytest
-from support.deadlines import DEADLINE
 from support.program_hosts import HOSTS, World
 from support.saga_trees import Fault, lived_through, saga_tree, watched
-from support.tiers import slow
 from support.told_stories import Drawing, Told, disagreements, in_timeline
 
 from agentbook.views.timeline.slider import Past
@@ -111,8 +109,7 @@ def _wrong_origins(calls, program, ledger):
 
 
 @pytest.mark.rule("one-story")
-@pytest.mark.parametrize("third", [0, slow(1), slow(2)])
-@pytest.mark.timeout(5 * DEADLINE)  # it builds every view of many runs
+@pytest.mark.parametrize("third", [0, 1, 2])
 def test_all_views_tell_what_happened_in_a_saga_with_sub_agents(third):
     for seed in seeds(STORIES):
         if seed % 3 != third:
@@ -139,7 +136,6 @@ def stale_stops(timeline):
         yield from (number for number in numbers if list(moving.pages_at(number)) != live[number])
 
 
-@pytest.mark.slow
 def test_a_slider_that_moves_forward_shows_what_a_new_one_does():
     for seed in seeds(STORIES // 10):
         program = saga_tree(seed)
@@ -159,7 +155,6 @@ def crashed(host, seed):
     return program, asyncio.run(watched(left))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("host", HOSTS)
 def test_a_slider_that_moves_forward_over_a_crash_shows_what_a_new_one_does(host):
     for seed in seeds(STORIES // 20):
@@ -167,7 +162,7 @@ def test_a_slider_that_moves_forward_over_a_crash_shows_what_a_new_one_does(host
         assert not list(stale_stops(run.timeline)), f"SEED={seed}"
 
 
-@pytest.mark.parametrize("host", [host if host == "workflow" else slow(host) for host in HOSTS])
+@pytest.mark.parametrize("host", HOSTS)
 def test_all_views_agree_on_a_program_that_has_crashed(host):
     for seed in seeds(STORIES // 10):
         program, run = crashed(host, seed)

@@ -19,7 +19,7 @@ from agentbook import Agent, ScriptedModel, ToolCall, mcp_tools
 from agentbook.base.errors import ConfigError
 from agentbook.crashlab.pickling import pickled
 
-PROGRAM = Path(__file__).parents[3] / "agents" / "mcp_session_server.py"
+PROGRAM = Path(__file__).parents[3] / "support/agents" / "mcp_session_server.py"
 
 
 class Server:

@@ -20,7 +20,7 @@ from agentbook.agents.mcp.connecting import value_of
 from agentbook.base.errors import ConfigError
 from agentbook.book.recordings.exchanges import recorded_in
 
-COMMAND = [sys.executable, str(Path(__file__).parents[3] / "agents" / "mcp_server.py")]
+COMMAND = [sys.executable, str(Path(__file__).parents[3] / "support/agents" / "mcp_server.py")]
 
 
 @pytest.fixture(scope="module")
@@ -147,7 +147,6 @@ def process_of(who):
     return who.output if isinstance(who.output, int) else who.output["result"]
 
 
-@pytest.mark.slow
 def test_http_client_reconnects_after_a_server_restart(shop, web):
     tools = mcp_tools(web.url, only=["search", "charge"])
     (found,) = called(shop, "there", tools, ToolCall("search", {"query": "ada"}))
@@ -195,7 +194,6 @@ def test_timed_out_call_is_cancelled_and_the_server_exits_with_the_book(shop, to
     wait_until(lambda: not alive(process_of(who)))
 
 
-@pytest.mark.slow
 def test_server_stdout_noise_is_not_an_error(caplog):
     assert mcp_tools(COMMAND)
     assert [record.message for record in caplog.records if record.exc_info] == []

@@ -391,7 +391,7 @@ def test_a_holder_that_finds_a_later_turn_of_its_dispatch_leaves_the_task(book, 
 
 
 @pytest.mark.rule("a-fork-survives-crashes")
-@pytest.mark.parametrize("failpoint", ["after_save", pytest.param("after_commit", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("failpoint", ["after_save", "after_commit"])
 def test_a_redelivery_resumes_a_later_turn_of_its_dispatch_and_loses_no_event(failpoint, new_book):
     with new_book(ack_wait=NEVER) as first:
         first.start(looker, "Go.", run_id="original").wait()
@@ -407,7 +407,6 @@ def test_a_redelivery_resumes_a_later_turn_of_its_dispatch_and_loses_no_event(fa
     assert [claim.iteration for claim in claims(run)] == list(range(TURNS))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("failpoint", ["after_commit", "after_save", "after_event"])
 def test_a_holder_that_was_killed_between_turns_is_replaced_without_the_ack_wait(failpoint, new_book):
     book = new_book(ack_wait=NEVER)

@@ -378,7 +378,6 @@ for run in map(agentbook.load, sys.argv[1:]):
 """
 
 
-@pytest.mark.slow
 def test_two_deploys_with_real_processes(new_book, settings, tmp_path):
     approvals, chats = times(50), times(20)
     options = {"cwd": tmp_path, "env": environment(settings), "text": True, "stdout": subprocess.PIPE}

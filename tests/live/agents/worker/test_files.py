@@ -6,11 +6,10 @@ from base64 import b64decode, b64encode
 
 import pytest
 from IPython.core.formatters import DisplayFormatter
-from providers.script import Answer, Call, Refusal
-from providers.server import KEY
 from pydantic_ai import AudioUrl, BinaryContent, DocumentUrl, UploadedFile
 from support.processes import wait_until
-from support.tiers import slow
+from support.providers.script import Answer, Call, Refusal
+from support.providers.server import KEY
 
 import agentbook
 from agentbook import Agent, File, ProviderModel, RecordedModel, RunHalted, UsageError, tool
@@ -55,11 +54,11 @@ def returning(value):
     ("model", "file", "base64", "field"),
     [
         (CHAT, PDF, PDF_BASE64, "file_data"),
-        slow(RESPONSES, PDF_BYTES, PDF_BASE64, "file_data"),
-        slow(ANTHROPIC, File(url=f"data:application/pdf;base64,{PDF_BASE64}"), PDF_BASE64, "data"),
-        slow(ANTHROPIC, DocumentUrl("https://example.org/pdf/7", identifier="terms"), "example.org", "url"),
-        slow(GOOGLE, WAV, WAV_BASE64, "data"),
-        slow("openai-chat:gpt-audio", WAV, WAV_BASE64, "data"),
+        (RESPONSES, PDF_BYTES, PDF_BASE64, "file_data"),
+        (ANTHROPIC, File(url=f"data:application/pdf;base64,{PDF_BASE64}"), PDF_BASE64, "data"),
+        (ANTHROPIC, DocumentUrl("https://example.org/pdf/7", identifier="terms"), "example.org", "url"),
+        (GOOGLE, WAV, WAV_BASE64, "data"),
+        ("openai-chat:gpt-audio", WAV, WAV_BASE64, "data"),
     ],
     ids=["chat", "responses", "anthropic", "url", "google", "audio"],
 )
@@ -134,7 +133,7 @@ def test_a_text_file_is_sent_as_text_and_stored_without_its_secrets(book, provid
     assert {b64decode(data).decode().partition(":")[0] for data in stored} == {"name,key\nada,«redacted"}
 
 
-@pytest.mark.parametrize("file", [PDF, slow(PDF_BYTES), slow(File(url=f"data:;base64,{PDF_BASE64}", name="terms.pdf"))])
+@pytest.mark.parametrize("file", [PDF, PDF_BYTES, File(url=f"data:;base64,{PDF_BASE64}", name="terms.pdf")])
 def test_a_run_with_files_replays_and_is_shown_without_their_content(book, provider, tmp_path, file):
     provider.say(Answer("", (Call("order", {}),)), Answer("Read."))
     prompt = ["Read these.", file, DocumentUrl("https://example.org/terms.pdf")]
@@ -173,7 +172,7 @@ def test_a_file_that_no_model_can_read_is_refused_with_advice(book, provider, tm
         book.start(Agent("reader", model=RESPONSES), ["Read.", File.read(tmp_path / name)])
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", slow("utf-8-sig"), slow("utf-16")])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_a_text_file_beside_a_text_is_not_sent_as_json(book, provider, encoding):
     provider.say(Answer("Read."))
     file = BinaryContent("name\nMüller".encode(encoding), media_type="text/csv")

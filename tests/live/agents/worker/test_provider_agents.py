@@ -8,12 +8,12 @@ import sys
 from datetime import date
 
 import pytest
-from providers.script import Answer, Call, Cut, Held, Refusal
-from providers.server import KEY
 from pydantic_ai import ModelResponse, TextPart, ThinkingPart
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel
 from support.deadlines import DEADLINE
+from support.providers.script import Answer, Call, Cut, Held, Refusal
+from support.providers.server import KEY
 
 import agentbook
 from agentbook import (

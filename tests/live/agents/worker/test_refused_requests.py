@@ -3,8 +3,8 @@
 import os
 
 import pytest
-from providers.script import Answer, Call, Refusal
-from providers.server import KEY
+from support.providers.script import Answer, Call, Refusal
+from support.providers.server import KEY
 
 from agentbook import Agent, ProviderModel, RetryPolicy, ScriptedModel, ToolCall, sub_agent, tool
 from agentbook.base.errors import RunFailed, RunHalted, SagaAborted

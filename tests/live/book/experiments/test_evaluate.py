@@ -11,7 +11,6 @@ import pytest
 from pydantic_ai.models.test import TestModel
 from pydantic_evals import Case, Dataset
 from pydantic_evals.evaluators import EqualsExpected, HasMatchingSpan
-from support.deadlines import DEADLINE
 from support.processes import environment
 from support.tiers import EXHAUSTIVE
 
@@ -147,8 +146,6 @@ CASES, KILLS = (300, 10) if EXHAUSTIVE else (12, 2)
 LIMIT = 8 if EXHAUSTIVE else 2
 
 
-@pytest.mark.slow
-@pytest.mark.timeout((10 if EXHAUSTIVE else 5) * DEADLINE)  # a large evaluation, in a series of processes
 def test_a_killed_evaluation_reports_each_case_once_and_repeats_only_the_requests_in_flight(settings, tmp_path):
     log = tmp_path / "requests"
     log.touch()

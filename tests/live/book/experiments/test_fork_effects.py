@@ -332,7 +332,6 @@ def test_no_program_causes_a_real_effect(name, of_nothing, book, ledger):
     assert name != "answers_a_real_run" or book.get("real").inputs() == []
 
 
-@pytest.mark.slow
 @pytest.mark.anyio
 @pytest.mark.filterwarnings("ignore:The averages omit", "ignore:No model request was recorded")
 async def test_no_program_causes_a_real_effect_in_an_evaluation(book, ledger):

@@ -369,7 +369,6 @@ with agentbook.open() as book:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.posix
 def test_a_killed_script_continues_and_shows_a_bar_on_a_terminal(settings):
     command, env = [sys.executable, "-c", KILLED], environment(settings) | {"TERM": "xterm", "COLUMNS": "120"}

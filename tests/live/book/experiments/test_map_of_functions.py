@@ -3,11 +3,11 @@
 import uuid
 
 import pytest
-from providers.script import Answer
-from providers.server import ModelServer
 from pydantic_evals import Case, Dataset
 from support.library_loops import Setup, openai_loop
 from support.library_shop import calls
+from support.providers.script import Answer
+from support.providers.server import ModelServer
 
 from agentbook import AgentbookWarning, FunctionAgent, journaled_tools
 

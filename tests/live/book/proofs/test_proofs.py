@@ -395,7 +395,6 @@ sys.addaudithook(lambda event, _: event in ("socket.__new__", "subprocess.Popen"
 """
 
 
-@pytest.mark.slow
 def test_the_command_line_proves_and_verifies_offline_with_three_exit_codes(book, settings, tmp_path):
     run, file = finished(book), tmp_path / "proof"
     key = command(settings, "proof", "key", "--name", "example.com/shop").strip()

@@ -10,11 +10,11 @@ import nbformat
 import pydantic_ai
 import pytest
 from IPython.core.error import UsageError as MagicError
-from providers.script import Answer, Call
-from providers.server import ModelServer
 from pydantic import BaseModel
 from pydantic_ai import PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
 from support.deadlines import DEADLINE
+from support.providers.script import Answer, Call
+from support.providers.server import ModelServer
 
 import agentbook
 from agentbook import Agent, ModelReply, RecordedModel, ScriptedModel, ToolCall, crashlab, tool
@@ -222,7 +222,6 @@ clerk = Agent("clerk", model="openai:gpt-6.1-terra", tools=[search])
 '''
 
 
-@pytest.mark.slow
 def test_a_folder_of_notebooks_runs_without_keys_and_one_whose_prompt_has_changed_fails(book, provider, tmp_path):
     provider.say(Answer("", (Call("search", {"query": "ada"}),)), Answer("Ada did."))
     agentbook.record(tmp_path / "answers.jsonl")

@@ -16,13 +16,13 @@ import pydantic_ai
 import pytest
 import requests
 from google import genai
-from providers.script import Answer, Call, Refusal
-from providers.server import KEY, ModelServer
 from pydantic_ai.capabilities import ProcessHistory
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
 from support.deadlines import DEADLINE
 from support.library_loops import LOOPS, Setup
+from support.providers.script import Answer, Call, Refusal
+from support.providers.server import KEY, ModelServer
 
 import agentbook
 from agentbook import (
@@ -409,7 +409,6 @@ def clerk(text):
     return LOOPS["openai"](text, Setup(refund_tool([], safe=["refund"]), os.environ["ANTHROPIC_BASE_URL"]))
 
 
-@pytest.mark.slow
 def test_a_killed_child_process_and_its_successor_share_one_recording(book, provider, file):
     agent = FunctionAgent(clerk)
     provider.say(REFUND, Answer("Refunded."))
@@ -424,7 +423,6 @@ def test_a_killed_child_process_and_its_successor_share_one_recording(book, prov
         replay(file, provider)
 
 
-@pytest.mark.slow
 def test_workers_write_a_recording_and_replay_it(book, provider, file):
     agent = FunctionAgent(clerk)
     provider.say(REFUND, Answer("Hi."))

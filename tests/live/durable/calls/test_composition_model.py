@@ -255,7 +255,6 @@ def told(run, name):
     return run.calls().find(name.split()[0]).input["call_id"]
 
 
-@pytest.mark.slow
 def test_random_agents_execute_and_compensate_as_the_reference_model_predicts(book):
     met = {"completed": 0, "aborted": 0, "halts": 0, "interrupted": 0}
     for seed in range(SEED, SEED + MANY):

@@ -467,7 +467,6 @@ agentbook.open().start(agent, "Pay.", run_id="dead").wait()
 """
 
 
-@pytest.mark.slow
 def test_the_key_of_a_dead_script_can_be_resolved_without_resuming_it(new_book, clock):
     book, bank = new_book(clock=clock, ack_wait=NEVER), Bank()
     subprocess.run([sys.executable, "-c", DYING_SCRIPT], env=environment(book.settings), check=False)
@@ -709,7 +708,6 @@ def test_the_audit_finds_a_second_effect(book, monkeypatch, forgery):
     book.purge(second.id)  # or the fixture's audit would fail
 
 
-@pytest.mark.slow
 def test_a_restored_book_knows_the_keys_of_its_backup(new_book, tmp_path):
     book, bank, file = new_book(), Bank(), tmp_path / "backup.zip"
     book.start(bank.agent(1), "Pay.").wait()

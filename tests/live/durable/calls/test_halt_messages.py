@@ -15,7 +15,7 @@ from functools import partial
 
 import pytest
 from support.bank_programs import Bank, asked, charges, checkout, gathered, halted, short_message
-from support.deadlines import DEADLINE, NEVER
+from support.deadlines import NEVER
 from support.processes import environment, wait_until
 
 from agentbook import Agent, Budget, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
@@ -362,7 +362,6 @@ with agentbook.open(settings=agentbook.Settings.from_environment()) as book:
 
 @pytest.mark.rule("a-halt-says-what-to-do")
 @pytest.mark.parametrize("name", ["mail-{}", "mail"])
-@pytest.mark.timeout(5 * DEADLINE)  # a series of processes
 def test_a_loop_over_a_set_is_told_to_sort_before_it_is_offered_renamed(book, tmp_path, name):
     script = tmp_path / "mailing.py"
     script.write_text(MAILING)

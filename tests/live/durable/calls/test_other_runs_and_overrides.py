@@ -567,8 +567,8 @@ def test_a_tool_that_pays_in_a_step_needs_an_approval_after_its_namesake_has_tim
     [
         pytest.param(False, 10, id="False"),
         pytest.param(True, 10, id="True"),
-        pytest.param(False, 1, marks=pytest.mark.slow),
-        pytest.param(True, 1, marks=pytest.mark.slow),
+        (False, 1),
+        (True, 1),
     ],
 )
 def test_a_saga_accounts_for_an_agent_that_finishes_as_its_sibling_fails(book, can_refund, stride):

@@ -541,7 +541,6 @@ async def test_a_key_read_outside_a_step_serves_only_one_call(book):
     assert len(set(keys)) == 3
 
 
-@pytest.mark.slow
 def test_a_task_does_not_copy_what_earlier_calls_have_counted(book):
     async def nothing(*_):
         pass

@@ -105,7 +105,6 @@ async def test_one_of_200_concurrent_writers_wins(connection, server, settings):
         await other.close()
 
 
-@pytest.mark.slow
 @pytest.mark.anyio
 async def test_large_journal_is_fully_read_before_the_first_live_call(connection):
     step = Step(connection)
@@ -133,8 +132,6 @@ def consumers(book):
     return book.core.service.call(count)
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(5 * DEADLINE)  # a thousand runs
 def test_runs_leave_no_consumers(book):
     agent = Agent("clerk", model=ScriptedModel(["done"]))
     book.start(agent, "go").wait()

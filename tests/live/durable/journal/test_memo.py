@@ -86,7 +86,6 @@ def figures(book):
     return book.core.service.call(measure)
 
 
-@pytest.mark.slow
 def test_storage_per_turn_is_constant_and_open_reads_twice_the_state(figures, capsys):
     first, last = figures.turns[1:21], figures.turns[-21:-1]
     ratio = sum(last) / sum(first)

@@ -287,7 +287,7 @@ async def test_claim_that_loses_the_race_rereads_and_decides_again(step, server,
 
 
 @pytest.mark.rule("one-of-two-claims-wins")
-@pytest.mark.parametrize("count", [10, pytest.param(60, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [10, 60])
 async def test_concurrent_claims_leave_one_holder(step, count):
     limits = replace(LIMITS, restart_limit=1000)
     journals = await asyncio.gather(*(step.open(limits=limits, worker=f"w{n}") for n in range(count)))
@@ -304,7 +304,6 @@ async def test_open_creates_no_consumer(step):
     assert (await step.connection.info("AGENT_JOURNAL"))["state"]["consumer_count"] == before
 
 
-@pytest.mark.slow
 async def test_journal_of_2000_records_is_fully_read_before_the_first_live_call(step):
     journal = await step.open()
     for number in range(2000):

@@ -405,7 +405,6 @@ def test_partly_restored_book_cannot_be_opened(book):
     book.core.service.call(streams.note, book.core.connection, {streams.RESTORING: ""})
 
 
-@pytest.mark.slow
 def test_book_moved_to_a_cluster_resumes_only_there(opened, tmp_path, monkeypatch, request):
     cluster = Cluster(tmp_path / "cluster")
     request.addfinalizer(cluster.kill)

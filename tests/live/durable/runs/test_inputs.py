@@ -267,7 +267,7 @@ def test_settled_input_expires_after_seven_days_and_a_queued_one_never(book):
 
 
 @pytest.mark.rule("messages-are-read-once")
-@pytest.mark.parametrize("count", [100, pytest.param(500, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [100, 500])
 def test_withdrawal_racing_a_placement_has_one_winner(new_book, count):
     """Never withdrawn and placed, never lost, whichever side wins a race."""
     book, rng = new_book(), random.Random(8)

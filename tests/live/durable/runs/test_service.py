@@ -418,7 +418,6 @@ async def test_an_engine_stops_promptly_while_the_server_does_not_answer(own_ser
     assert await tasks_of(connection, "r") == [1, 2]
 
 
-@pytest.mark.slow
 async def test_many_runs_advance_concurrently(connection):
     names = [f"r{number}" for number in range(150)]
     await asyncio.gather(*(start(connection, a_run(name)) for name in names))

@@ -88,7 +88,7 @@ def test_the_checkpoint_of_the_c2sp_specification_round_trips():
 
 @pytest.mark.rule("proofs-cannot-be-forged")
 def test_no_proof_with_a_changed_inserted_or_missing_byte_is_accepted():
-    """`make soak NAME=proofs-interop` tries all 255 other values of each byte."""
+    """`make soak NAME=interop` tries all 255 other values of each byte."""
     data = proof_file()
     assert agentbook.verify(data, PUBLIC).statement.name == "pay"
     for at, byte in enumerate(data):

@@ -14,7 +14,7 @@ import pytest
 from support.perturbed_programs import ALREADY_DONE, CLOCK, LATE_VALUE, NEW_TRY, PERTURBED, UNKNOWN_OUTCOME
 from support.program_hosts import HOSTS, RUN, World
 from support.recovery_checks import disagreements
-from support.tiers import slow, times
+from support.tiers import times
 
 from agentbook.durable.journal.check import check
 
@@ -137,7 +137,7 @@ def faults(end, halts, world):
 
 
 @pytest.mark.rule("changed-code-halts")
-@pytest.mark.parametrize("quarter", [0, slow(1), slow(2), slow(3)])
+@pytest.mark.parametrize("quarter", [0, 1, 2, 3])
 @pytest.mark.parametrize("host", HOSTS)
 @pytest.mark.sampled
 def test_no_order_is_paid_twice_and_every_halt_has_a_cause(host, quarter):
@@ -147,7 +147,7 @@ def test_no_order_is_paid_twice_and_every_halt_has_a_cause(host, quarter):
             Trial(host, seed).run()
 
 
-@pytest.mark.parametrize("host", [host if host == "workflow" else slow(host) for host in HOSTS])
+@pytest.mark.parametrize("host", HOSTS)
 def test_the_programs_reach_every_feature_of_their_host(host):
     missing = set(HOSTS[host].features)
     for seed in range(DEFAULT_PROGRAMS // len(HOSTS)):

@@ -33,7 +33,7 @@ from agentbook.jetstream.client.refusals import Ack, Stored, WrongLastSequence
 from agentbook.jetstream.client.streams import JOURNAL, Names
 
 PROGRAMS = int(os.environ.get("PROGRAMS") or times(15))
-"""Per kind of program; `make soak NAME=programs` runs hundreds."""
+"""Per kind of program; `make soak NAME=generated` runs hundreds."""
 
 BEGAN = datetime(2026, 1, 1, tzinfo=UTC)
 

@@ -228,8 +228,6 @@ def test_every_history_terminates_and_keeps_the_invariants(shape, saga, seed):
     History(random.Random(seed), shape, saga).play()
 
 
-@pytest.mark.slow
-@pytest.mark.slow  # more of the histories that the previous test samples
 def test_a_hundred_thousand_transitions_of_whole_histories_keep_the_invariants():
     moves, seed = 0, 0
     while moves < 100_000:

@@ -1,0 +1,164 @@
+"""Graphs as Mermaid and Graphviz really draw them in a cell of 900 px, and the Graph tab."""
+
+from __future__ import annotations
+
+import random
+import re
+import shutil
+import subprocess
+from functools import partial
+
+import pytest
+from playwright.sync_api import expect
+from support import graph_runs
+from support.deadlines import BROWSER_DEADLINE_MS
+from support.jupyter_lab import ROOT
+from support.prerequisites import require_node
+
+from agentbook.views import widget_sources
+from agentbook.views.graph.run_graph import of_batch
+from agentbook.views.html import stylesheet
+from agentbook.views.timeline.run_timeline import build
+
+RUNS = {
+    "1-turn": partial(graph_runs.turns, count=1),
+    "10-turns": partial(graph_runs.turns, count=10),
+    "200-turns": partial(graph_runs.turns, count=200),
+    "fan-of-50-steps": graph_runs.fan_of_steps,
+    "fan-of-50-names": graph_runs.fan_of_tools,
+    "rollback": graph_runs.rollback,
+    "sub-agents": graph_runs.nested_sub_agents,
+}
+
+HOSTILE = r"""a[0]
+查询
+x"y|z
+</div><img src=x onerror=alert(1)>
+<script>alert(1)</script>
+end
+direction LR
+style a:#f00;
+classDef a:b<
+back\
+1. list
+- item
+# head
+**b** __init__ `x`
+#quot; &lt; &#60;
+%%{init}%%
+"]; click n0 "javascript:x
+" URL="javascript:x
+A --> B <!--
+\N\G\l
+$$x^2$$
+fa:fa-car
+www.example.com
+[a](http://b.c)""".splitlines()
+
+_MOUNT = """(message) => {
+  window.opened = [];
+  cell.replaceChildren();
+  window.tab = new GraphTab({ send() {}, openCall: (position) => opened.push(position) }, cell);
+  tab.receive(message);
+}"""
+_MERMAID = """async (text) => {
+  cell.replaceChildren();
+  cell.innerHTML = (await mermaid.render("picture", text)).svg;
+}"""
+_MEASURE = """() => {
+  const svg = cell.querySelector("svg");
+  const labels = [...svg.querySelectorAll("text, .nodeLabel, .edgeLabel p")];
+  const smallest = Math.min(...labels.map((label) => parseFloat(getComputedStyle(label).fontSize)));
+  return [smallest * svg.getScreenCTM().a, svg.parentElement.scrollWidth - svg.parentElement.clientWidth];
+}"""
+
+
+@pytest.fixture(scope="module")
+def page(browser):
+    require_node()
+    page = browser.new_page(viewport={"width": 900, "height": 900}, permissions=["clipboard-read", "clipboard-write"])
+    page.set_default_timeout(BROWSER_DEADLINE_MS)
+    style = ":root{color-scheme:light dark}body{margin:0}" + stylesheet("graph")
+    body = f'<!doctype html><style>{style}</style><div id="cell" class="agentbook-run">'
+    page.route("**/*", lambda route: route.fulfill(body=body, content_type="text/html; charset=utf-8"))
+    page.goto("http://localhost/")
+    page.add_script_tag(path=ROOT / "widgets/node_modules/mermaid/dist/mermaid.min.js")
+    page.add_script_tag(path=ROOT / "widgets/node_modules/axe-core/axe.min.js")
+    page.add_script_tag(content=widget_sources.module("graph.js"))
+    yield page
+    page.close()
+
+
+def pictures(page, graph):
+    """Show the graph as each program draws it, and yield the program's name."""
+    message = graph.to_message()
+    page.evaluate(_MOUNT, message)
+    yield "graphviz"
+    if shutil.which("dot"):
+        drawn = subprocess.run(["dot", "-Tsvg"], input=graph.to_dot().encode(), capture_output=True, check=True)
+        message["forms"][0]["svg"] = re.sub("<title>.*</title>", "", drawn.stdout.decode())
+        page.evaluate(_MOUNT, message)
+        yield "dot"
+    page.evaluate(_MERMAID, graph.to_mermaid())
+    yield "mermaid"
+
+
+def assert_readable(page, graph, shoot, name):
+    for program in pictures(page, graph):
+        font_size, overflow = page.evaluate(_MEASURE)
+        shoot(page.locator("#cell"), f"graph-{name}-{program}")
+        assert page.locator("g.node").count() == len(graph.nodes), program
+        assert font_size >= 11, program
+        assert overflow == 0, program
+
+
+@pytest.mark.parametrize("name", RUNS)
+@pytest.mark.sampled
+def test_both_forms_of_a_run_are_readable_without_scrolling_sideways(page, new_book, shoot, name):
+    run = RUNS[name](new_book())
+    assert_readable(page, run.graph(folded=False), shoot, f"{name}-calls")
+    assert_readable(page, run.graph(folded=True), shoot, f"{name}-folded")
+
+
+@pytest.mark.parametrize("tools", [5, 15, 50])
+def test_a_batch_that_calls_tools_in_any_order_is_readable(page, shoot, tools):
+    chance = random.Random(1)
+    stories = [graph_runs.calling(chance.choices(graph_runs.NAMES[:tools], k=6)) for _ in range(30)]
+    assert_readable(page, of_batch(build(story.records) for story in stories), shoot, f"batch-{tools}")
+
+
+def test_hostile_names_are_shown_as_they_are(page):
+    for graph in graph_runs.forms(graph_runs.calling([*HOSTILE, "line\nbreak", "\ud800\x1b[2J", "x" * 300, ""])):
+        expected = ["".join("".join(node.lines).split()) for node in graph.nodes]
+        for program in pictures(page, graph):
+            shown = ["".join(text.split()) for text in page.locator("g.node").all_text_contents()]
+            assert sorted(shown) == sorted(expected), program
+            assert page.locator("#cell :is(a, img, image, script, i, em, strong, math)").count() == 0, program
+        page.evaluate("(html) => cell.innerHTML = html", graph.to_html())
+        assert page.locator("#cell *").count() == 2
+        page.locator("#cell img").evaluate("(image) => image.decode()")
+
+
+@pytest.mark.parametrize("theme", ["light", "dark"])
+def test_the_tab_opens_calls_switches_form_and_exports(page, shoot, theme):
+    calls, folded = graph_runs.forms(graph_runs.steered_and_recovered())
+    page.emulate_media(color_scheme=theme)
+    page.evaluate(_MOUNT, calls.to_message(folded))
+    page.get_by_role("button", name="2.1 refund").click()
+    page.keyboard.press("ArrowDown")
+    calls.direction = "LR"
+    shoot(page.locator("#cell"), f"graph-tab-{theme}")
+    page.evaluate("(message) => tab.receive(message)", calls.to_message(folded))  # a new drawing keeps the focus
+    page.keyboard.press("Enter")
+    assert page.evaluate("opened") == ["2.1", "2.2"]
+    assert page.evaluate("async () => (await axe.run(cell)).violations") == []
+
+    page.get_by_role("button", name="Folded").click()
+    for button, text in (("Copy Mermaid", folded.to_mermaid()), ("Copy DOT", folded.to_dot())):
+        page.evaluate("(message) => tab.receive(message)", calls.to_message(folded))  # and the chosen form
+        page.get_by_role("button", name=button).click()
+        expect(page.get_by_role("status")).to_have_text("Copied.")
+        assert page.evaluate("navigator.clipboard.readText()") == text
+    with page.expect_download() as saved:
+        page.get_by_role("button", name="Save SVG").click()
+    assert saved.value.path().read_bytes().decode() == folded.to_svg()

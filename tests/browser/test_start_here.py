@@ -1,0 +1,150 @@
+"""A new user's first five minutes in JupyterLab: the notebook that ``agentbook lab`` opens, and the README."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+
+from playwright.sync_api import expect
+from support.deadlines import BROWSER_DEADLINE_MS
+from support.jupyter_lab import KERNEL, ROOT, choose
+
+NAME = "00_start_here.ipynb"
+LAPTOP = {"width": 1280, "height": 720}
+
+
+def button(card, name):
+    return card.get_by_role("button", name=name, exact=True)
+
+
+def kill_at_the_pause(card):
+    button(card, "Continue").wait_for()
+    button(card, "Kill the process").click()
+    button(card, "Take over in another process").click()
+    expect(card.locator(".ab-top")).to_contain_text("finished")
+
+
+def say(card, text):
+    box = card.get_by_label("message to the run")
+    box.fill(text)
+    box.press("Enter")
+    expect(box).to_have_value("")
+
+
+def test_from_the_lab_to_a_visible_replay_takes_one_cell_and_three_clicks(lab, browser, shoot):
+    # An installed package signs the notebooks that it copies.
+    subprocess.run([sys.executable, "-m", "nbformat.sign", lab.notebooks / NAME], env=lab.environment, check=True)
+    with browser.new_page(viewport=LAPTOP) as page:
+        page.set_default_timeout(BROWSER_DEADLINE_MS)
+        page.goto(lab.url(""))
+        page.wait_for_function(f"{KERNEL}?.status === 'idle'")
+        shoot(page, "start-opened")
+        page.locator(".jp-CodeCell .jp-InputArea-editor").first.click()
+        page.keyboard.press("Shift+Enter")
+
+        card = page.locator(".ab-crashlab")
+        bank = card.locator(".ab-effects")
+        expect(card.locator(".ab-top")).to_contain_text("paused")
+        expect(card.locator("img.ab-picture")).to_be_visible()
+        expect(bank).to_have_text("Bank: 1 refund, $60")
+        shoot(page, "start-paused")
+        expect(button(card, "Kill the process")).to_be_in_viewport()
+        kill_at_the_pause(card)
+
+        expect(card.locator(".ab-how", has_text="from the journal")).to_have_count(3)
+        shoot(page, "start-replayed")
+        expect(card.locator(".ab-call", has_text="refund(")).to_be_in_viewport()
+        expect(bank).to_be_in_viewport()
+        expect(bank).to_have_text("Bank: 1 refund, $60")
+        page.evaluate("jupyterapp.shell.currentWidget.sessionContext.shutdown()")
+
+
+def test_after_run_all_each_experiment_is_live_and_has_its_own_bank(window, shoot):
+    page = window.open(NAME)
+    expect(page.saved_chat("%%turn clerk")).to_be_visible()
+    expect(page.page.get_by_text("Loading widget").locator("visible=true")).to_have_count(0)
+    page.run_all()
+    expect(page.chat("%%turn clerk")).to_contain_text("the bank has paid $8")
+    expect(page.chat("%%turn mailer")).to_contain_text("I have told the team.")
+    page.run_cell("%%turn mailer")
+    expect(page.chat("%%turn mailer")).to_contain_text(re.compile("the recorded result", re.IGNORECASE))
+    expect(page.cell("once=")).to_contain_text("Bank: 1 refund, $60")
+    expect(page.chat("once=")).to_contain_text("already done")
+
+    twice = page.chat('replay="safe"')
+    button(twice, "Continue").wait_for()
+    assert page.violations(twice) == []
+    kill_at_the_pause(twice)
+    expect(twice.locator(".ab-effects")).to_have_text("Bank: 2 refunds, $120")
+
+    steered = page.chat("--steer")
+    say(steered, "only half")
+    shoot(steered, "start-steered")
+    button(steered, "Continue").click()
+    expect(steered.locator(".ab-effects")).to_have_text("Bank: 1 refund, $30")
+
+    first = page.chat("%load_ext")
+    kill_at_the_pause(first)
+    expect(button(first, "Kill the process")).to_be_hidden()
+    say(first, "Refund half of order 43")
+    expect(first).to_contain_text("the bank has paid $6.")
+    expect(first.locator(".ab-effects")).to_have_text("Bank: 2 refunds, $66")
+    for number, cell in enumerate(("%load_ext", "--steer", "%graph", 'replay="safe"', "once=", "%%turn clerk")):
+        shoot(page.cell(cell), f"start-cell-{number}")
+
+    page.run_cell("%load_ext")
+    button(first, "Continue").wait_for()
+    expect(first.locator(".ab-effects")).to_have_text("Bank: 1 refund, $60")
+
+
+def test_the_readmes_agent_is_run_steered_crashed_graphed_and_fenced(lab, window, shoot):
+    readme = (ROOT / "README.md").read_text("utf-8")
+    lab.write("Untitled.ipynb", re.findall(r"```ipython\n(.*?)```", readme, re.DOTALL))
+    page = window.open("Untitled.ipynb")
+    page.run_all()
+    page.await_all()
+    expect(page.cell("%crash wake")).to_contain_text("woke up")
+    expect(page.cell("%crash wake")).to_contain_text("run frozen has a newer claim")
+    shoot(page.cell("%crash wake"), "readme-fenced")
+    steered = page.chat("--steer")
+    button(steered, "Continue").wait_for()
+    say(steered, "only half")
+    kill_at_the_pause(steered)  # the message survives
+    crashed = page.chat("inside_tool")
+    kill_at_the_pause(crashed)
+    expect(crashed.locator(".ab-effects")).to_have_text("Really started: refund ×1")
+    shoot(crashed, "readme-crashed")
+    page.run_cell("inside_tool")  # after Run All, the last run is the analyst's
+    graph = page.cell("%graph").locator(".jp-RenderedMermaid img")
+    before_the_crash = graph.get_attribute("src")
+    page.run_cell("%graph")
+    expect(graph).not_to_have_attribute("src", before_the_crash)
+    expect(graph).to_be_visible()
+    shoot(graph, "readme-graph")  # the README's picture
+
+    analyst = page.chat("%%turn analyst")
+    for code in ("penguins.dropna", "measured.groupby"):
+        choose(button(analyst.locator(".ab-ask", has_text=code), "Approve"))
+    expect(analyst).to_contain_text("Yes, within each species")
+    shoot(analyst, "readme-analyst")
+
+    page.restart()
+    page.run_all()
+    expect(page.cell("inside_tool")).to_contain_text("already started")
+    page.await_all()
+    payments = (lab.notebooks / "bank.txt").read_text().splitlines()
+    assert sorted(payments) == ["order 42: $30", *["order 42: $60"] * 3]
+
+
+def test_binders_workspace_opens_the_same_notebook(lab, browser):
+    # Binder serves the repository's root.
+    (lab.notebooks / "notebooks").mkdir()
+    shutil.copy(lab.notebooks / NAME, lab.notebooks / "notebooks")
+    command = [sys.executable, "-m", "jupyterlab", "workspaces", "import", ROOT / "binder/workspace.json"]
+    subprocess.run(command, env=lab.environment, check=True)
+    with browser.new_page() as page:
+        page.goto(lab.url("lab"), timeout=BROWSER_DEADLINE_MS)
+        expect(page.get_by_role("heading", name="agentbook: start here")).to_be_visible()
+        assert page.evaluate("jupyterapp.shell.currentWidget.context.path") == f"notebooks/{NAME}"

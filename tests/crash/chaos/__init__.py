@@ -1,1 +1,0 @@
-"""Runs on a fleet that is struck at random (`make chaos`)."""

@@ -1,0 +1,1 @@
+"""Runs on a fleet that is struck at random (`make soak NAME=chaos`)."""

@@ -1,0 +1,281 @@
+"""Who uses the fleet meanwhile: begins runs, steers and cancels them, answers for them, and looks closely."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import sys
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from soak.faults.chaos.adversary import AWAY
+from soak.faults.chaos.weather import Report, Times
+from support.agents import stormy
+
+from agentbook import RunCancelledError, SagaAborted
+from agentbook.base.errors import AgentbookError, RunEnded
+from agentbook.book import Run
+from agentbook.book.runtime.definitions import first_snapshot
+from agentbook.durable.journal.records import Claim, Record, StepAttempt, StepError, StepValue, ToolIntent, ToolResult
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.pending import Waiting, waiting_in
+from agentbook.jetstream.client.streams import JOURNAL
+
+STUCK = 240.0
+"""Seconds without a blow after which a run that has not ended never will. Two lost timers can take 180."""
+
+
+class Ledger:
+    """Every effect outside the journals, by the run that it belongs to."""
+
+    def __init__(self, path: Path, report: Report) -> None:
+        path.touch()
+        self._path = path
+        self._report = report
+        self._read = 0
+        self._done: defaultdict[str, list[tuple[str, str]]] = defaultdict(list)
+
+    def of(self, run: str) -> list[tuple[str, str]]:
+        """What was done and undone for a run and its sub-agents, in order: (``do`` or ``undo``, name)."""
+        self.read_on()
+        return self._done[run]
+
+    def read_on(self) -> None:
+        """Read the new lines; an effect that has happened before is a violation."""
+        with self._path.open() as ledger:
+            ledger.seek(self._read)
+            new = [line for line in ledger if line.endswith("\n")]
+        self._read += sum(map(len, new))
+        for line in new:
+            what, effect = line.split()
+            whose, _, name = effect.partition("/")
+            done, entry = self._done[whose.partition("~")[0]], (what, name if "~" not in whose else effect)
+            if what == "do" and entry in done:
+                self._report.violated(f"happened twice: {effect}")
+            self._report.effects += what == "do"
+            done.append(entry)
+
+
+@dataclass(slots=True)
+class Cast:
+    """One run, and what a person does to it.
+
+    Attributes:
+        cancels: seconds after its start at which it is cancelled, None for never.
+        told: how much of `stormy.TOLD` a reader was told.
+    """
+
+    run: str
+    kind: str
+    cancels: float | None
+    begun: float = 0.0
+    told: int = 0
+    cancelled: bool = False
+
+
+def cast_of(seed: int, number: int) -> Cast:
+    rng = random.Random(f"{seed} {number}")
+    kind = rng.choice(sorted(stormy.KINDS))
+    return Cast(f"r{number}", kind, rng.uniform(0.2, 6.0) if rng.random() < 0.2 else None)
+
+
+class People:
+    """Whoever starts runs, tells them something, cancels them, and says how calls ended of which nobody knows."""
+
+    def __init__(self, book, folder: Path, report: Report, times: Times) -> None:
+        self._weather = report.weather
+        self._times = times
+        self._book = book
+        self._folder = folder
+        self._ledger = Ledger(folder / "ledger", report)
+        self._report = report
+        self._begun = 0
+        self._asked: dict[tuple[str, str, str], float] = {}
+        self.casts: dict[str, Cast] = {}
+        self.kept: list[str] = []
+        self.purged: list[str] = []
+
+    def begin(self) -> None:
+        """Begin runs until as many are under way as may be. At a pace they come in batches: a blow shall meet many."""
+        if self._weather.pace:
+            if time.monotonic() < self._times.next_batch:
+                return
+            batch = self._weather.parallel - len(self.casts)
+            self._times.next_batch = time.monotonic() + 60 * batch / self._weather.pace
+        while len(self.casts) < self._weather.parallel and not self.all_begun:
+            cast = cast_of(self._weather.seed, self._begun)
+            what = stormy.KINDS[cast.kind]
+            snapshot = first_snapshot(what, cast.run, cast.run, book=self._book.core.id)
+            self._patiently(
+                lambda snapshot=snapshot: self._book.core.service.call(self._book._starter.create, snapshot)
+            )
+            self._begun += 1
+            cast.begun = time.monotonic()
+            self.casts[cast.run] = cast
+            self._times.oldest_run = self._times.oldest_run or cast.begun
+
+    @property
+    def all_begun(self) -> bool:
+        return bool(self._weather.runs) and self._begun >= self._weather.runs
+
+    def look(self) -> None:
+        """Look at each run once, and do what is due."""
+        self._ledger.read_on()
+        halted = []
+        for cast in list(self.casts.values()):
+            run = Run(self._book, cast.run)
+            info = self._patiently(lambda run=run: run.info)
+            if info.status == "halted":
+                halted.append(run)
+            if info.ended is not None:
+                del self.casts[cast.run]
+                self._report.ended[f"{cast.kind} {info.status}"] += 1
+                self._verify(cast, info.status)
+                self._put_away(cast.run)
+            elif time.monotonic() > max(cast.begun, self._times.blow) + STUCK:
+                del self.casts[cast.run]
+                self._report.violated(f"{cast} is stuck: {info}")
+                self._keep_journal(run)
+            elif cast.cancels is not None and not cast.cancelled and time.monotonic() > cast.begun + cast.cancels:
+                cast.cancelled = True
+                self._patiently(run.cancel)
+            elif cast.kind == "reader" and cast.told < len(stormy.TOLD):
+                said, id_ = stormy.TOLD[cast.told], f"{cast.run}-{cast.told}"
+                with contextlib.suppress(RunEnded):
+                    self._patiently(lambda run=run, said=said, id_=id_: run.steer(said, request_id=id_))
+                cast.told += 1
+        self._times.oldest_run = min((cast.begun for cast in self.casts.values()), default=None)
+        for run in halted:
+            self._answer(run)
+
+    def _answer(self, run: Run) -> None:
+        """Say what the ledger says; that nothing happened, only once whoever may still be at it has had the time."""
+        for each in self._patiently(lambda: self._book.core.service.call(halts, self._book.core.connection, run.id)):
+            asked = self._asked.setdefault((run.id, each.subject, each.since), time.monotonic())
+            certain = time.monotonic() > max(asked, self._times.bad_day) + 2 * self._weather.ack_wait + 4
+            name = each.name.rpartition("/")[2]
+            happened = ("do", name) in self._ledger.of(each.run)
+            if not (happened or certain):
+                continue
+            said = {"error": "full"} if happened and name == "full" else {"value": f"{each.run}/{name}"}
+            try:
+                run.resolve(each.subject, **(said if happened else {"did_not_happen": True}), min_age=0)
+                self._report.people += 1
+            except AgentbookError as error:
+                # It went on meanwhile, or the server is away: what is still halted is found again.
+                print(f"not resolved: {each.run} {each.subject}: {error!r}", file=sys.stderr)
+
+    def _verify(self, cast: Cast, status: str) -> None:
+        run = self._patiently(lambda: self._book.get(cast.run))
+        violations = []
+        report = self._patiently(run.check)
+        if not report:
+            violations.append(f"{cast}: {report}")
+        done = self._ledger.of(cast.run)
+        effects = [name for what, name in done if what == "do"]
+        if status == "completed":
+            answer = self._patiently(lambda: run.wait(30))
+            if answer != stormy.expected(cast.kind, cast.run) or cast.kind == "trip":
+                violations.append(f"{cast}: answered {answer!r}")
+        elif (cast.kind, status) != ("trip", "aborted") and not (cast.cancelled and status == "cancelled"):
+            violations.append(f"{cast}: {status}: {self._why(run)}")
+        if not cast.cancelled and cast.kind in stormy.EXACTLY and sorted(effects) != sorted(stormy.EXACTLY[cast.kind]):
+            violations.append(f"{cast}: {status}, but what happened is {done}")
+        if cast.kind == "trip":
+            undone = list(dict.fromkeys(name for what, name in done if what == "undo"))
+            if undone != [name for name in reversed(effects) if name != "full"]:
+                violations.append(f"{cast}: {status}, undone is {undone} of {effects}")
+        records = self._patiently(run.journal)
+        if cast.kind == "tally":
+            booked = stormy.booked(records)
+            if effects != (booked[: len(effects)] if cast.cancelled else booked):
+                violations.append(f"{cast}: what happened is {effects}, but its draws come to {booked}")
+        holders = Counter((record.step, record.iteration) for record in records if isinstance(record, Claim))
+        self._report.takeovers += sum(count - 1 for count in holders.values())
+        if not cast.cancelled:
+            violations += [f"{cast}: {call}" for call in thrown_away(records)]
+        for violation in violations:
+            self._report.violated(violation)
+        if violations:
+            self._keep_journal(run)
+
+    def _keep_journal(self, run: Run) -> None:
+        """Before the purge: what became of it is all that there is to learn from."""
+        lines = [record.encode() for record in self._patiently(run.journal)]
+        (self._folder / f"{run.id}.journal").write_bytes(b"\n".join(lines))
+
+    def _why(self, run) -> str:
+        try:
+            return repr(run.wait(30))
+        except (RunCancelledError, SagaAborted, AgentbookError) as error:
+            return repr(error)
+
+    def _put_away(self, run: str) -> None:
+        """Purge two of three: that too must hold while the storm goes on, and the store stays small."""
+        if self._report.ended.total() % 3 == 0:
+            self.kept.append(run)
+        else:
+            self._patiently(lambda: self._book.purge(run))
+            self.purged.append(run)
+
+    def _patiently(self, call: Callable):
+        """Again while the server is away: each of these may be said twice."""
+        asked = time.monotonic()
+        while True:
+            try:
+                return call()
+            except AWAY:
+                if time.monotonic() > max(asked, self._times.blow) + STUCK:
+                    raise
+                time.sleep(0.5)
+
+    def last_look(self) -> None:
+        """After the end of every process: nothing came late."""
+        self._ledger.read_on()
+        for run in map(self._book.get, self.kept):
+            if not (report := run.check()) or run.status == "purged":
+                self._report.violated(f"{run.id}, at the end: {run.status}, {report}")
+        left = self._book.core.service.call(tombstones, self._book.core.connection)
+        for run in self.purged:
+            if left.get(run, 0) > 1:
+                self._report.violated(f"{run}: {left[run]} records came back after its purge")
+
+
+def thrown_away(records: list[Record]) -> Iterator[str]:
+    """The unsafe calls that were left in doubt by a process that was neither killed nor taken over.
+
+    The journal tells: the very next claim is that of the same process. So a slow machine causes no alarm.
+    """
+    holder, under_way = None, {}
+    for record in records:
+        match record:
+            case Claim():
+                if record.worker == holder:
+                    yield from (f"{holder} lives, and has not said how {name} ended" for name in under_way.values())
+                holder, under_way = record.worker, {}
+            case ToolIntent(replay="unsafe", child=None):
+                under_way[record.position] = record.name
+            case StepAttempt(replay="unsafe"):
+                under_way[record.name] = record.name
+            case ToolResult(interrupted=None):
+                under_way.pop(record.position, None)
+            case StepValue() | StepError(outcome="failed" | "not_started"):
+                under_way.pop(record.name, None)
+
+
+async def halts(connection, run: str) -> list[Waiting]:
+    """The calls of one run of which nobody knows how they ended; `Book.pending` would read all runs there ever were."""
+    current = await storage.load(connection, run)
+    return [each async for each in waiting_in(connection, current.snapshot) if each.kind == "halt"]
+
+
+async def tombstones(connection) -> dict[str, int]:
+    """How many records the journal of each run without sub-agents has."""
+    found = {}
+    async for stored in connection.read(JOURNAL, connection.names.subject("journal", ">")):
+        run = stored.subject.split(".")[-2]
+        found[run] = found.get(run, 0) + 1
+    return found
