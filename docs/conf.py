@@ -16,7 +16,7 @@ project = html_title = "agentbook"
 release = agentbook.__version__
 
 root_doc = "docs/index"
-include_patterns = ["docs/**", "notebooks/**.ipynb", "tests/*/README.md", "README.md", "C*.md", "SECURITY.md"]
+include_patterns = ["docs/**", "notebooks/**.ipynb", "tests/**README.md", "README.md", "C*.md", "SECURITY.md"]
 exclude_patterns = [".*", "**/.*", "**/node_modules", "build", "venv", "docs/teaching"]
 
 extensions = [

@@ -18,16 +18,13 @@ from agentbook.jetstream.server import embedded
 
 HERE = Path(__file__).parent
 NBVAL = [
-    # The saved outputs are from the locked versions. In `make soak NAME=versions`, cells only have to run without errors.
+    # The saved outputs are from the locked versions. With the lowest ones, cells only have to run without errors.
     "--nbval-lax" if os.environ.get("AGENTBOOK_IGNORE_OUTPUTS") else "--nbval",
     "--nbval-current-env",
     f"--nbval-cell-timeout={DEADLINE}",
     f"--nbval-sanitize-with={HERE / 'nbval.cfg'}",
 ]
 NAMES = sorted(path.name for path in HERE.glob("*.ipynb"))
-ONCE = [(name, "once") for name in NAMES]
-TWICE = [(name, "twice") for name in NAMES if EXHAUSTIVE or name.startswith("00_")]
-"""These execute their cells twice in one kernel."""
 
 
 def python(folder: Path, *arguments: str) -> None:
@@ -56,14 +53,24 @@ def folder(tmp_path_factory):
     embedded.down(Settings(dir=folder / ".agentbook"), force=True)
 
 
-@pytest.mark.rule("a-started-call-outlives-the-fence")  # notebook 12 asserts it
-@pytest.mark.parametrize(("name", "how_often"), [*ONCE, *TWICE])
-def test_run_all_shows_what_is_saved(folder, name, how_often):
+def check_outputs(folder: Path, name: str, *, twice: bool = False) -> None:
     notebook = nbformat.read(folder / name, as_version=4)
     if os.environ.get("AGENTBOOK_LIBRARIES"):  # the skipped cells need the libraries of `make soak NAME=libraries`
         for cell in notebook.cells:
             cell.metadata.tags = [tag.replace("-skip", "-ignore-output") for tag in cell.metadata.get("tags", ())]
-    if how_often == "twice":
+    if twice:
         notebook.cells += [nbformat.from_dict({**cell, "id": f"again-{cell.id}"}) for cell in notebook.cells]
-    nbformat.write(notebook, folder / f"{how_often}-{name}")
-    python(folder, "-m", "pytest", "-qx", "--color=no", "-p", "nbval.plugin", *NBVAL, f"{how_often}-{name}")
+    copy = f"twice-{name}" if twice else f"once-{name}"
+    nbformat.write(notebook, folder / copy)
+    python(folder, "-m", "pytest", "-qx", "--color=no", "-p", "nbval.plugin", *NBVAL, copy)
+
+
+@pytest.mark.rule("a-started-call-outlives-the-fence")  # notebook 12 asserts it
+@pytest.mark.parametrize("name", NAMES)
+def test_run_all_shows_what_is_saved(folder, name):
+    check_outputs(folder, name)
+
+
+@pytest.mark.parametrize("name", NAMES if EXHAUSTIVE else NAMES[:1])
+def test_a_second_run_all_in_the_same_kernel_shows_the_same(folder, name):
+    check_outputs(folder, name, twice=True)

@@ -19,6 +19,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 from hypothesis.internal.conjecture import providers as choice_providers
+from support.commands import COMMAND_MODULES
 from support.deadlines import DEADLINE, NEVER
 from support.nats_servers import NatsServer
 from support.providers.server import ModelServer
@@ -26,6 +27,7 @@ from support.providers.server import ModelServer
 from agentbook.base.clock import SettableClock
 from agentbook.base.settings import Settings
 from agentbook.book import open as open_book
+from agentbook.crashlab import fork_server
 from agentbook.crashlab.processes import HolderProcess, TwoHolders
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.runs.engine import Engine
@@ -39,6 +41,8 @@ pytest.register_assert_rewrite("support.bank_programs", "support.journal_records
 STARTUP = Path(__file__).parent / "support/startup"
 runpy.run_path(str(STARTUP / "sitecustomize.py"))
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(STARTUP)]))
+
+fork_server.preload(*COMMAND_MODULES)
 
 _STREAMS_PER_SERVER = 400
 

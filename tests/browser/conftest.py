@@ -113,9 +113,9 @@ def window(lab, shared_window, request):
 def open_cells(lab, window, request):
     """Shows these cells in `window`, after the module's `AGENTS`. The kernel is that of the module's previous test."""
 
-    def opened(*cells, new_kernel=False):
+    def opened(*cells):
         sources = [request.module.AGENTS, *cells]
-        if window.notebook is not None and not new_kernel:
+        if window.notebook is not None:
             window.notebook.replace_cells(sources)
             return window.notebook
         name = f"{re.sub('[^a-z]+', '-', request.node.name)[-60:]}.ipynb"
@@ -127,7 +127,7 @@ def open_cells(lab, window, request):
 
 @pytest.fixture
 def open_notebook(lab, browser):
-    """Opens a notebook in a new window, for a test that reloads its page or needs a second one."""
+    """Opens a notebook in a new window, for a test that changes the page's scripts or needs a second page."""
     windows = []
 
     def opened(name):

@@ -246,7 +246,7 @@ def test_keys_typed_in_the_chat_change_no_cell(open_cells, gates):
     chat = page.chat("--run typed")
     box = chat.get_by_role("textbox", name="message to the run")
     before = page.cells.count()
-    texts = page.page.locator(".jp-InputArea-editor").all_inner_texts()
+    texts = page.sources()
     prompts = page.page.locator(".jp-InputPrompt").all_inner_texts()
     box.focus()
     for key in [*"a b m dd x 0 0 ", "Shift+Enter", "Control+Enter", "Enter", "Escape"]:
@@ -254,7 +254,7 @@ def test_keys_typed_in_the_chat_change_no_cell(open_cells, gates):
     # What was written was said, in whatever pieces, and is in the queue of the run.
     chat.locator(".ab-said", has_text="a b m dd x 0 0").wait_for()
     assert page.cells.count() == before
-    assert page.page.locator(".jp-InputArea-editor").all_inner_texts() == texts
+    assert page.sources() == texts
     assert page.page.locator(".jp-InputPrompt").all_inner_texts() == prompts
     assert page.page.locator(".jp-MarkdownCell, .jp-RawCell").count() == 0
     for name in ("Steer", "Follow up", "withdraw “"):
@@ -327,8 +327,9 @@ def test_the_answer_stays_in_sight_after_an_approval_and_when_the_card_grows(ope
     expect(chat.locator(".ab-entries p", has_text="It begins here.")).to_be_in_viewport()
 
 
-def test_views_work_if_the_browser_takes_seconds_to_load_their_module(open_cells):
-    page = open_cells("%%turn asker --run slow\nhi", "%timeline", new_kernel=True)
+def test_views_work_if_the_browser_takes_seconds_to_load_their_module(lab, open_notebook):
+    lab.write("slow.ipynb", [AGENTS, "%%turn asker --run slow\nhi", "%timeline"])
+    page = open_notebook("slow.ipynb")
     page.page.evaluate(SLOW_MODULES)
     page.run_all()
     chat = page.chat("--run slow")

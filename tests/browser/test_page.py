@@ -66,10 +66,11 @@ def payer(to):
 @pytest.fixture
 def visit(browser):
     """Opens a link in a profile of its own; at the end no page has had an error, or asked another server."""
-    wrong = []
+    pages, wrong = [], []
 
     def opened(link, width=1400, **options):
         page = browser.new_page(viewport={"width": width, "height": 800}, **options)
+        pages.append(page)
         page.set_default_timeout(BROWSER_DEADLINE_MS)
         base = link.partition("#")[0]
         page.on("pageerror", lambda error: wrong.append(str(error)))
@@ -79,8 +80,8 @@ def visit(browser):
         return page
 
     yield opened
-    for context in browser.contexts:
-        context.close()
+    for page in pages:
+        page.context.close()
     assert wrong == []
 
 
@@ -274,7 +275,7 @@ def test_an_approval_shows_its_recipient_and_a_second_click_does_not_approve_the
     book, letter = served.book, f"The figures are not public yet. {HOSTILE}\n" * 40
     for name in ("board", "rival"):
         model = ScriptedModel([ToolCall("send_mail", {"body": letter, "to": f"{name}@example.org"}), "Sent."])
-        book.start(Agent(name, model=model, tools=[send_mail]), "Send the figures.", run_id=name).pending(30)
+        book.start(Agent(name, model=model, tools=[send_mail]), "Send the figures.", run_id=name).pending(DEADLINE)
     page = visit(f"{served.page}#token={served.token}")
     cards = page.locator(".ab-ask")
     expect(cards).to_have_count(2)
@@ -311,7 +312,7 @@ def test_resume_all_resumes_the_filtered_runs_and_reports_what_it_skipped(served
         return fixed[0]
 
     runs = [served.book.start(buggy, None, run_id=name) for name in ("north", "south")]
-    assert all(run.pending(20) for run in [*runs, served.book.start(payer("Ada"), "pay", run_id="unknown")])
+    assert all(run.pending(DEADLINE) for run in [*runs, served.book.start(payer("Ada"), "pay", run_id="unknown")])
     fixed.append("done")
     page = visit(f"{served.page}#token={served.token}")
     page.get_by_label("Filter by name").fill("north")
@@ -345,7 +346,7 @@ def test_a_batch_is_one_row_that_has_its_own_address(served, visit, shoot):
 
 def test_a_proof_is_downloaded_once_the_server_has_a_key(served, visit, shoot, tmp_path):
     run = served.book.start(order, HOSTILE, run_id="proved")
-    run.pending(30)
+    run.pending(DEADLINE)
     run.answer("which", "large")
     run.wait()
     page = visit(f"{served.page}#/runs/proved?token={served.issue('auditor', 'read', run='proved')}")

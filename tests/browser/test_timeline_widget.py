@@ -168,11 +168,11 @@ def test_keys_typed_in_the_widget_do_not_reach_the_notebook(open_cells, gates):
     page.run_all()
     page.await_all()
     before = page.cells.count()
-    texts = page.page.locator(".jp-InputArea-editor").all_inner_texts()
+    texts = page.sources()
     page.chat("--run keys").locator(".ab-timeline button").first.focus()
     for key in ("a", "b", "m", "d", "d", "x", "y", "ArrowDown", "Escape"):
         page.page.keyboard.press(key)
     assert page.cells.count() == before
-    assert page.page.locator(".jp-InputArea-editor").all_inner_texts() == texts
+    assert page.sources() == texts
     assert page.page.locator(".jp-MarkdownCell, .jp-RawCell").count() == 0
     assert page.page.evaluate("document.activeElement.dataset.position") == "1.1"

@@ -1,6 +1,7 @@
 """A cell that waits for an approval in JupyterLab, and what a reader sees of it without the live card."""
 
 from playwright.sync_api import expect
+from support.deadlines import BROWSER_DEADLINE_MS
 from support.jupyter_lab import NotebookPage, choose
 
 AGENTS = '''
@@ -38,9 +39,9 @@ def approve(page, cell):
     expect(page.chat(cell).locator(".ab-state")).to_contain_text("finished")
 
 
-def test_a_waiting_cell_gets_its_approval_and_is_saved_with_one_card(lab, open_notebook, shoot):
+def test_a_waiting_cell_gets_its_approval_and_is_saved_with_one_card(lab, window, shoot):
     lab.write("waiting.ipynb", [AGENTS, "%%turn billing --wait\nRefund.", BLOCKING])
-    page = open_notebook("waiting.ipynb")
+    page = window.open("waiting.ipynb")
     page.run_all()
     approve(page, "%%turn")
     # No click reaches a kernel that blocks, except through the input channel.
@@ -53,18 +54,20 @@ def test_a_waiting_cell_gets_its_approval_and_is_saved_with_one_card(lab, open_n
 
     page.save()
     page.shut_down()
-    page.page.reload()
+    page.page.goto(lab.url("lab/workspaces/reopened/tree/waiting.ipynb"))
     for cell in ("%%turn", "run = "):
         expect(page.saved_chat(cell)).to_contain_text("Refunded.")
     expect(page.page.locator(".agentbook-chat:visible")).to_have_count(2)
     expect(page.page.get_by_text("between")).to_be_visible()
     expect(page.page.get_by_text("Loading widget").locator("visible=true")).to_have_count(0)
     shoot(page.page, "waiting-saved")
+    page.await_kernel()
 
 
 def test_without_its_script_a_card_shows_the_work_and_says_why(lab, browser, shoot):
     lab.write("no-script.ipynb", [AGENTS, HELD, "%%turn billing --wait\nRefund."])
     with browser.new_context() as context:
+        context.set_default_timeout(BROWSER_DEADLINE_MS)
         context.route("**/lab/extensions/anywidget/**", lambda route: route.abort())
         page = NotebookPage(context.new_page(), lab, "no-script.ipynb")
         page.run_all()

@@ -1,4 +1,4 @@
-"""A short storm: a fleet whose members and server are killed, stopped and begun again while it works (`make soak NAME=chaos`)."""
+"""A short storm of `make soak NAME=chaos`: members and the server of a working fleet are killed and stalled."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import random
 from soak.faults.chaos.blows import blows
 from soak.faults.chaos.storm import storm
 from soak.faults.chaos.weather import Weather
+from support.deadlines import DEADLINE
 
 
 def test_a_seed_is_a_schedule():
@@ -18,7 +19,7 @@ def test_a_seed_is_a_schedule():
 def test_a_fleet_that_is_struck_at_random_ends_every_run_as_if_nothing_had_happened(tmp_path):
     seed = random.SystemRandom().randrange(1_000_000)
     print(f"make soak NAME=chaos SEED={seed} begins the same storm")
-    report = storm(Weather(seed, runs=40, seconds=120), tmp_path)
+    report = storm(Weather(seed, runs=40, seconds=DEADLINE), tmp_path)
     print(report.line())
     assert report.violations == []
     assert report.ended.total() == 40

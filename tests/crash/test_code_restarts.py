@@ -5,11 +5,18 @@ from dataclasses import replace
 import pytest
 from support import planned_agents
 from support.code_agents import coder, pydantic_coder
+from support.commands import preloaded
 from support.deadlines import DEADLINE
 from support.processes import wait_until
 
 from agentbook import UsageError, crashlab
 from agentbook.crashlab import Fault
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _quick_holders():
+    with preloaded("agentbook.adapters.pydantic_ai.agent", "pydantic_ai.models.function"):
+        yield
 
 
 @pytest.fixture

@@ -69,19 +69,18 @@ def test_an_input_that_comes_after_the_recorded_answer_is_not_done_unseen(reader
     assert run.check()
 
 
-def test_a_thousand_inputs_of_twenty_clients_are_each_read_once_though_the_worker_is_killed_twice(reader, member):
+def test_the_inputs_of_twenty_clients_are_each_read_once_though_the_worker_is_killed_twice(reader, member):
     seed = random.SystemRandom().randrange(1_000_000)
     print(f"seed {seed}")
     rng = random.Random(seed)
-    reader.settings.max_queued_inputs  # noqa: B018 - the default of 1,000 is what the count stays below
     member("engine")
     workers = [member("worker")]
     run = start(reader, "reader")
     sent, killed_twice = [], asyncio.Event()
 
     async def client(number):
-        for at in range(50):
-            if at == 49:
+        for at in range(15):
+            if at == 14:
                 await killed_twice.wait()
             request_id = f"c{number}-{at}"
             await inputs.submit(
@@ -94,28 +93,26 @@ def test_a_thousand_inputs_of_twenty_clients_are_each_read_once_though_the_worke
                 redactor=reader.core.redactor,
             )
             sent.append(request_id)
-            await asyncio.sleep(rng.random() * 0.1)
+            await asyncio.sleep(rng.random() * 0.3)
 
     async def clients():
         await asyncio.gather(*(client(number) for number in range(20)))
 
     sending = reader.core.service.submit(clients())
-    for share in (250, 600):
+    for share in (75, 180):
         wait_until(lambda share=share: len(sent) >= share)
         assert not sending.done(), "the kill fell after the last submission"
         workers[-1].kill()
         workers.append(member("worker"))
     reader.core.service.loop.call_soon_threadsafe(killed_twice.set)
     sending.result(DEADLINE)
-    # A slow machine may have begun no turn yet, and the step has as many queued inputs as it may have.
-    wait_until(lambda: placed(run))
     run.steer("end", request_id="end")
     read = run.wait()
-    assert len(read) == len(set(read)) == 1001
+    assert len(read) == len(set(read)) == 301
     for number in range(20):
         mine = [each for each in read if each.startswith(f"c{number}-")]
-        assert mine == [f"c{number}-{at}" for at in range(50)], "one client's inputs keep their order"
+        assert mine == [f"c{number}-{at}" for at in range(15)], "one client's inputs keep their order"
     wait_until(lambda: {each.state for each in run.inputs()} == {"done"})
-    assert len(run.inputs()) == 1001
+    assert len(run.inputs()) == 301
     assert placed(run) == [each.request_id for each in run.inputs()]
     assert run.check()

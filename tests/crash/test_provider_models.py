@@ -10,13 +10,14 @@ from soak.faults import pydantic_ai_kills
 from support.agents import provided
 from support.agents.ledger import Ledger
 from support.agents.program import SLOW_TO_LOAD
+from support.commands import preloaded
 from support.deadlines import DEADLINE
 from support.providers.script import Answer, Call, Held, Refusal
 
 from agentbook import crashlab
 from agentbook.agents.worker import agent_loop
 from agentbook.base.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS
-from agentbook.crashlab import Fault, fork_server
+from agentbook.crashlab import Fault
 
 BOTH = Answer("I see to it.", (Call("search", {"q": "ada"}), Call("refund", {"order": 42})))
 FAILPOINTS = [*TURN_FAILPOINTS, *MODEL_FAILPOINTS]
@@ -25,9 +26,8 @@ FAILPOINTS = [*TURN_FAILPOINTS, *MODEL_FAILPOINTS]
 @pytest.fixture(scope="module", autouse=True)
 def _loaded():
     # Each victim would take seconds to load these.
-    fork_server.preload("agentbook.models.provider_client", *SLOW_TO_LOAD)
-    yield
-    fork_server.preload()
+    with preloaded("agentbook.models.provider_client", *SLOW_TO_LOAD):
+        yield
 
 
 @pytest.fixture

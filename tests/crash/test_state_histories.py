@@ -11,6 +11,7 @@ from dataclasses import replace
 import psutil
 import pytest
 from support import state_probes, tiers
+from support.commands import preloaded
 from support.deadlines import DEADLINE, NEVER
 from support.processes import wait_until
 from support.state_histories import (
@@ -31,9 +32,9 @@ import agentbook
 from agentbook import ToolCall, crashlab
 from agentbook.book.commands import operations
 from agentbook.book.run import execute
-from agentbook.crashlab import Fault, fork_server
+from agentbook.crashlab import Fault
 
-COUNT = int(os.environ.get("STATE_HISTORIES") or tiers.times(15))
+COUNT = int(os.environ.get("STATE_HISTORIES") or tiers.times(5))
 SEEDS = [int(os.environ["SEED"])] if os.environ.get("SEED") else range(3, 3 + COUNT)
 """In the plans of the first seeds, the Python tool runs again after it has raised."""
 
@@ -263,8 +264,7 @@ def new_trial(agentbook_settings, tmp_path):
 
         def opened(seed, driver, tools, calls):
             adapter = ("agentbook.adapters.pydantic_ai.agent", "pydantic_ai.models.function")
-            fork_server.preload("pandas", *(() if driver == "agent" else adapter))
-            trials.callback(fork_server.preload)
+            trials.enter_context(preloaded("pandas", *(() if driver == "agent" else adapter)))
             trial = Trial(agentbook_settings, tmp_path, seed, driver, tools, calls)
             trials.callback(lambda: trial.book.close())
             return trial

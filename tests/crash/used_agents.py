@@ -71,8 +71,6 @@ AGENTS = {
     "openai loop": openai_loop,
     "own client": with_own_client,
     "anthropic object": partial(as_object, "anthropic:m"),
-    "google object": partial(as_object, "google:m"),
-    "pydantic-ai openai": partial(of_pydantic_ai, "openai:m"),
     "pydantic-ai google": partial(of_pydantic_ai, "google:m"),
     "anthropic loop": anthropic_loop,
     "gemini loop": gemini_loop,
@@ -85,6 +83,6 @@ if __name__ == "__main__":
     print(book.start(agent, QUESTION).wait())
     book.unregister(agent)
     with crashlab.holder(agent, start="crashed", input=QUESTION, fault="after_commit") as child:
-        if child.wait(100) != -9:
+        if child.process.wait() != -9:
             sys.exit(child.fatal_error)
     print(book.start(agent, QUESTION, run_id="crashed").wait())

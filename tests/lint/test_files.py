@@ -3,44 +3,17 @@
 from __future__ import annotations
 
 import re
-import subprocess
 import tomllib
-from functools import cache
-from pathlib import Path
 
 import pytest
+from lint.repository import texts
 
 import agentbook
-
-ROOT = Path(__file__).parents[2]
-
 
 REGISTRIES = re.compile(
     r"(?:pypi|pythonhosted|npmjs|yarnpkg|jsdelivr|unpkg|esm|ghcr|docker)\.(?:org|com|net|io|sh)\b|deb\.debian\.org",
 )
 MACHINE_PATHS = re.compile(r"(?<![\w.~:/$}<-])/(?:work|root|home|Users)(?![\w.-])")
-
-
-@cache
-def files() -> list[Path]:
-    """What is, or is about to be, committed."""
-    if not (ROOT / ".git").exists():
-        pytest.skip("not a git checkout")
-    command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
-    listed = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout
-    return [Path(name) for name in sorted({*listed.split("\0")} - {""}) if (ROOT / name).is_file()]
-
-
-@cache
-def texts() -> dict[str, str]:
-    """Each text file's content, by its name."""
-    found: dict[str, str] = {}
-    for path in files():
-        try:
-            found[path.as_posix()] = (ROOT / path).read_text("utf-8")
-        except UnicodeDecodeError:
-            continue
-    return found
 
 
 def matches(pattern: re.Pattern[str]) -> list[str]:

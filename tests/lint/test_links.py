@@ -8,99 +8,25 @@ A file is named from the folder of whoever names it, from the repository's, or f
 from __future__ import annotations
 
 import ast
-import io
-import json
 import re
-import tokenize
-from collections import Counter
 from collections.abc import Iterator
-from functools import cache
 from os.path import normpath
 from pathlib import PurePosixPath
 
 import pytest
-from lint.test_files import ROOT, texts
-
-ROOTS = ("", "agentbook", "tests", "docs")
-FREE_TO_NAME = {"CHANGELOG.md", "tests/lint/test_links.py"}
-"""They name what is no more, and what never was."""
+from lint.repository import LINK, ROOT, found, headings, read, texts
 
 NAME = re.compile(r"(?<![\w./:*<>{}$%~-])(?:\.\./|[\w.-]+/)*[\w-]+\.(?:md|py|js|css|ipynb)(?![\w/*({-]|\.\w)")
 HEADING = re.compile(r"([\w./-]+\.md),\s([^():;.]+?)\s*(?=[):;])")
-LINK = re.compile(r"\]\(([^)#\s:]*)(?:#([^)\s]+))?\)")
 STATION = re.compile(r"^\| `(\S+\.(?:py|js))` \| `([\w.]+)` \|", re.MULTILINE)
 
 CLASS, FUNCTION = ast.ClassDef, ast.FunctionDef | ast.AsyncFunctionDef
-
-
-def prose(name: str, text: str) -> str:
-    """What people read in a file, each word on its line: docstrings and comments, or a document without its code."""
-    if name.endswith(".py"):
-        return _of_python(text)
-    if name.endswith(".ipynb"):
-        return "\n".join(_of_notebook(text))
-    if name.endswith(".md"):
-        return re.sub(r"^```.*?^```", lambda code: "\n" * code[0].count("\n"), text, flags=re.MULTILINE | re.DOTALL)
-    if name.endswith((".js", ".css", ".toml", ".yml", "Makefile")):
-        comments = (re.search(r"(?:^|\s)(?://|/\*|#)\s(.*)", line) for line in text.splitlines())
-        return "\n".join(comment[1] if comment else "" for comment in comments)
-    return ""
-
-
-def _of_python(text: str) -> str:
-    lines = [""] * (text.count("\n") + 2)
-    before = tokenize.NEWLINE
-    for token in tokenize.generate_tokens(io.StringIO(text).readline):
-        begins = before in (tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT)
-        if token.type == tokenize.COMMENT or (token.type == tokenize.STRING and begins):
-            for number, line in enumerate(token.string.splitlines(), token.start[0] - 1):
-                lines[number] = line.strip("# ")
-        if token.type not in (tokenize.COMMENT, tokenize.NL):
-            before = token.type
-    return "\n".join(lines)
-
-
-def _of_notebook(text: str) -> Iterator[str]:
-    reads = False
-    for line in text.splitlines():
-        if '"cell_type":' in line:
-            reads = '"markdown"' in line
-        written = re.fullmatch(r'\s*("(?:[^"\\]|\\.)*"),?', line)
-        yield json.loads(written[1]).rstrip("\n") if reads and written else ""
-
-
-@cache
-def read() -> dict[str, str]:
-    """The prose of every file."""
-    return {name: prose(name, text) for name, text in texts().items() if name not in FREE_TO_NAME}
 
 
 def means(source: str, target: str) -> bool:
     """Return whether a name refers to a file here. A bare `billing.py` in a docstring or a guide is the user's file."""
     is_guide = source == "README.md" or source.startswith("docs/")
     return "/" in target or target.endswith(".md") or (source.endswith(".md") and not is_guide)
-
-
-def found(source: str, target: str) -> str | None:
-    """The file that a source means; None if there is none."""
-    known = texts()
-    for folder in (str(PurePosixPath(source).parent), *ROOTS):
-        if (path := normpath(f"{folder}/{target}" if folder else target)) in known:
-            return path
-    return None
-
-
-@cache
-def headings(document: str) -> dict[str, str]:
-    """The headings of a document, by the anchors that GitHub gives them."""
-    anchors: dict[str, str] = {}
-    seen: Counter[str] = Counter()
-    for title in re.findall(r"^#+ (.+?)\s*$", read()[document], re.MULTILINE):
-        plain = re.sub(r"\[([^]]*)\]\([^)]*\)|[`*]", r"\1", title)
-        anchor = re.sub(r"[^\w\- ]", "", plain.lower()).replace(" ", "-")
-        anchors[f"{anchor}-{seen[anchor]}" if seen[anchor] else anchor] = plain
-        seen[anchor] += 1
-    return anchors
 
 
 def is_heading(document: str, named: str) -> bool:

@@ -2,8 +2,7 @@
 
 import re
 
-from lint.test_files import texts
-from lint.test_links import LINK, found, headings
+from lint.repository import LINK, found, headings, texts
 
 PAGE = "docs/concepts/guarantees.md"
 RULE = re.compile(r"<!-- rule: (\S+) -->")
@@ -38,6 +37,6 @@ def test_every_guarantee_has_an_example_and_links_to_one_that_is_executed():
 
 def test_every_rule_that_a_page_names_has_a_test():
     pages = "\n".join(text for name, text in texts().items() if name.startswith("docs/"))
-    tests = "\n".join(text for name, text in texts().items() if "/test_" in name)
+    tests = "\n".join(text for name, text in texts().items() if "/test_" in name and "/soak/" not in name)
     tested = re.findall(r'"([^"]+)"', " ".join(MARKER.findall(tests)))
     assert set(RULE.findall(pages)) - set(tested) == set()

@@ -149,7 +149,7 @@ class Shelf:
 @tool(read_only=True)
 def stock() -> int:
     "Count the cups."
-    Shelf.is_open.wait(60)
+    Shelf.is_open.wait(DEADLINE)
     return next(Shelf.numbers)
 
 Shelf.is_open.set()

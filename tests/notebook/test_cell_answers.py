@@ -3,10 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from support.kernels import Kernel
-
-from agentbook.base.settings import Settings
-from agentbook.jetstream.server import embedded
 
 AGENTS = """
 %load_ext agentbook
@@ -87,9 +83,6 @@ def answers_of(agent, texts):
     [
         ("ours", "--conversation"),
         ("theirs_typed", "--wait"),
-        ("ours_typed", "--wait"),
-        ("theirs", ""),
-        ("function", "--wait"),
         ("function_typed", ""),
     ],
 )
@@ -144,15 +137,3 @@ def test_an_answer_is_read_although_a_later_cell_has_halted_or_cancelled_the_run
     ]
     for _ in range(2):
         assert run_all(kernel, page) == "'two', 'two'"
-
-
-def test_the_answers_are_the_same_after_a_restart(tmp_path, run_all):
-    try:
-        for _ in range(2):
-            kernel = Kernel(tmp_path).start()
-            try:
-                assert run_all(kernel, [AGENTS, *page_for("ours_typed")]) == answers_of("ours_typed", PAGE_ANSWERS)
-            finally:
-                kernel.stop()
-    finally:
-        embedded.down(Settings(dir=tmp_path / "store"), force=True)

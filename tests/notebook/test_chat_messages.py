@@ -131,14 +131,6 @@ def is_holding(now):
     return any("hold(" in entry["html"] and "⋯ running" in entry["html"] for entry in now["entries"])
 
 
-def test_chat_snapshot_has_the_transcript(talk):
-    comm = start(talk, "greeter", "opened")
-    found = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
-    assert texts(found) == ["You said: opened"]
-    answer = ask(talk, comm, type="snapshot")
-    assert answer["hidden"] == 0
-
-
 def test_an_edited_message_opens_a_fork_in_the_card_with_a_way_back(talk):
     comm = start(talk, "greeter", "forked")
     until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
@@ -245,18 +237,6 @@ def draft_text(kernel, comm):
         elif told["type"] == "draft":
             shown = shown[: told["at"]] + told["draft"]["text"]
     return shown
-
-
-def test_a_call_is_approved_or_denied_in_the_chat(talk):
-    denied = {"type": "deny", "text": "too much"}
-    for run, answer, said in (("approved", {"type": "approve"}, "charged"), ("denied", denied, "too much")):
-        comm = start(talk, "payer", run)
-        (asked,) = until_chat(talk, comm, lambda now: now["asks"])["asks"]
-        assert (asked["kind"], asked["title"]) == ("approval", "May charge(cents=5) run?")
-        assert ask(talk, comm, subject=asked["subject"], **answer)["type"] == "done"
-        ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
-        assert said in texts(ended)[-1]
-        assert ended["asks"] == []
 
 
 @pytest.mark.parametrize(

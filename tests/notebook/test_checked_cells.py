@@ -13,7 +13,7 @@ slow, may_return = threading.Event(), threading.Event()
 def price() -> int:
     "Return the price."
     if slow.is_set():
-        may_return.wait(60)
+        may_return.wait(DEADLINE)
     return prices["lamp"]
 
 @tool(replay="unsafe")

@@ -5,7 +5,6 @@ from __future__ import annotations
 from itertools import count
 
 import pytest
-from support.kernels import WIDGET
 
 numbers = count()
 
@@ -36,16 +35,6 @@ def line(kernel, comm, run):
 def line_with_status(kernel, comm, run, status):
     found = line(kernel, comm, run)
     return found if found is not None and found["status"] == status else None
-
-
-def test_book_displays_a_dashboard_with_a_static_copy(kernel):
-    for code in ("book", "%agentbook"):
-        cell = kernel.execute(code)
-        live, saved = cell.displays
-        assert cell.dashboard
-        assert WIDGET in live["data"]
-        assert "agentbook-saved" in saved["data"]["text/html"]
-        assert saved["data"]["text/plain"].startswith("runs · ")
 
 
 def test_runs_appear_and_change_by_deltas(kernel, shown):

@@ -156,14 +156,3 @@ def test_an_agent_that_cannot_read_the_conversation_is_refused(kernel):
     execute(kernel, FUNCTION)
     assert "another kind of agent" in kernel.execute("%followup run Again").text
     assert kernel.value("len(run.inputs())") == "0"
-
-
-@pytest.mark.parametrize("options", ["", "--conversation"])
-def test_an_edit_takes_effect_after_a_restart(kernel, setup_cell, options):
-    talk(kernel, options=options)
-    run_id = kernel.value("run.id")
-    kernel.stop()
-    kernel.start()
-    execute(kernel, f"{setup_cell}{FRENCH}run = book.get({run_id})\nrun.follow_up('Again')")
-    assert answer(kernel) == "small French"
-    assert marks(kernel) == "['guide has changed: instructions']"

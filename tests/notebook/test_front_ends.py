@@ -25,7 +25,7 @@ async def clerk(request):
 clerk = Agent("clerk", model=clerk, tools=[pay])
 """
 
-# Empties what a kernel knows of cells and runs. The slow cases restart a real kernel instead.
+# Empties what a kernel knows of cells and runs, as a restart does. The first test also restarts a real kernel.
 FORGET = """
 from agentbook.book.runtime import saved_cells
 from agentbook.notebook import cell_requests, receipts
@@ -40,16 +40,15 @@ book.last_run = None
 class Session:
     """A user's notebook in VS Code, and the payments that were made from it."""
 
-    def __init__(self, kernel, restart):
+    def __init__(self, kernel):
         self.kernel = kernel
         self.number = next(numbers)
         self.document = Document(kernel, f"shop{self.number}.ipynb")
-        self._restart = restart
         self._before = len(self._payments())
         self._runs_before = self._runs()
 
     def restart(self):
-        self._restart()
+        assert not self.kernel.execute(AGENT + FORGET).errors
         self.document.attach()
 
     def reopen(self):
@@ -93,21 +92,28 @@ class Session:
         return [entry.key for entry in Ledger(self.kernel.folder / "ledger").entries() if entry.name == "pay"]
 
 
-@pytest.fixture(params=["forgetting", "restarting"])
-def session(request, kernel, setup_cell):
-    def restart():
-        if request.param == "restarting":
-            kernel.stop()
-            kernel.start().execute(setup_cell)
-        assert not kernel.execute(AGENT + FORGET * (request.param == "forgetting")).errors
-
-    session = Session(kernel, restart)
+@pytest.fixture
+def session(kernel):
+    session = Session(kernel)
     session.restart()
     return session
 
 
 def two_orders(session):
     return session.write("%%turn clerk --wait\nA", "%followup --wait pay", "%%turn clerk --wait\nB")
+
+
+@pytest.mark.rule("recorded-work-is-not-repeated")
+def test_in_vs_code_a_new_kernel_knows_saved_and_unsaved_cells_and_asks_after_an_edit(session, setup_cell):
+    cells = two_orders(session)
+    session.save()
+    cells += session.write("%followup --wait pay")
+    session.kernel.stop()
+    session.kernel.start().execute(setup_cell)
+    session.reopen()
+    assert [session.document.run(cell).answer for cell in cells] == ["A", "A | pay", "B", "B | pay"]
+    assert session.asks(cells[1], "%followup pay 40")
+    assert session.paid == ["A: pay", "B: pay"]
 
 
 @pytest.mark.rule("recorded-work-is-not-repeated")
@@ -206,7 +212,6 @@ def test_jupyterlab_recognizes_the_cells_that_vs_code_has_saved(session):
 @pytest.mark.rule("recorded-work-is-not-repeated")
 @pytest.mark.parametrize("front_end", ["VS Code", "classic"])
 @pytest.mark.parametrize("magic", ["%followup --wait", "%followup run --wait"])
-@pytest.mark.sampled
 def test_an_old_follow_up_without_an_id_shows_its_answer_and_sends_nothing(session, front_end, magic):
     document = session.document
     execute = document.run if front_end == "VS Code" else lambda cell: session.kernel.execute(cell.source)

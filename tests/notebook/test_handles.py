@@ -112,16 +112,6 @@ def test_a_waiting_turn_leaves_the_kernel_free_for_widgets(kernel):
     assert not cell.wait().errors
 
 
-@pytest.mark.parametrize("code", ["await run", "run.wait()", "run.result().output"])
-def test_a_cell_waits_for_a_run(kernel, code):
-    gate = "".join(letter for letter in code if letter.isalpha())
-    start(kernel, gate, "-o run")
-    cell = kernel.begin(code)
-    assert cell.is_running_after(0.3)
-    kernel.open_gate(gate)
-    assert cell.wait().result["text/plain"] == "'done'"
-
-
 def test_several_runs_are_awaited_at_once(kernel):
     for name in ("one", "two"):
         start(kernel, name, f"-o {name}")

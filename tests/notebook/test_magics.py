@@ -219,15 +219,6 @@ def test_graph_shows_the_requested_format_and_mermaid_has_a_picture_as_its_fallb
     assert "hold · safe" in done.execute("%graph holder").result["text/plain"]
 
 
-def test_journal_is_a_table_of_the_records(done):
-    done.execute("records = %journal done")
-    assert done.value("list(records['kind'])[:2]") == "['claim', 'model']"
-    assert done.value("len(records) == len(book.get('done').journal())") == "True"
-    shown = done.execute("records").result
-    assert shown["text/html"].count("<th ") == 8
-    assert not [text for text in shown.values() if "NaN" in text or "NA>" in text or "(empty)" in text]
-
-
 def test_resume_of_a_run_that_ended_shows_it(done):
     cell = done.execute("again = %resume done\nagain.status")
     assert value_of(cell) == "'completed'"

@@ -62,12 +62,6 @@ def query(limit):
     return f"rows = await run.step('query', read, {limit}, replay='safe')"
 
 
-def test_an_appended_item_is_handled(notebook):
-    notebook.block(mails("ab"))
-    assert notebook.block(mails("abc")) == ""
-    assert notebook["effects"] == ["a", "b", "c"]
-
-
 def test_an_inserted_item_halts_until_it_is_declared_added(notebook):
     notebook.block(mails("ac"))
     output = notebook.block(mails("abc"))

@@ -126,7 +126,8 @@ def test_an_interrupt_ends_only_the_wait_of_the_cell(kernel):
 
 def test_an_interrupt_ends_no_process_while_it_starts(new_kernel, setup_cell):
     kernel = new_kernel
-    server = f"{INTERRUPTIBLE}\nos.execv(sys.executable, [sys.executable, {str(TESTS / 'support/agents' / 'mcp_server.py')!r}])"
+    program = str(TESTS / "support/agents/mcp_server.py")
+    server = f"{INTERRUPTIBLE}\nos.execv(sys.executable, [sys.executable, {program!r}])"
     kernel.open_gate("open")
     with interrupting_descendants(kernel):
         execute(kernel, setup_cell + CODER)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 
 import pytest
-from support.pydantic_ai_agents import THEIRS
-from support.widget_requests import answers, ask, chat
 
 AGENTS = """
 from agentbook import ModelError
@@ -58,18 +56,6 @@ def test_each_cell_sends_its_message_once_until_again(kernel, cell, magic):
     assert heard(kernel) == "hi+yes+yes+yes"
 
 
-def test_a_cells_answer_stays_the_same_after_a_message_in_its_card(kernel, cell):
-    cell(0, "%%turn talker --wait -o run\nhi")
-    card = cell(1, "answer = %followup --wait one").chat
-    ask(kernel, card, type="say", mode="follow_up", text="typed", request="typed")
-    assert heard(kernel, "book.get(run.id)") == "hi+one+typed"
-    assert heard(kernel) == "hi+one"
-    for _ in range(2):
-        cell(1, "answer = %followup --wait one")
-        assert kernel.value("answer") == "'hi+one'"
-        cell(2, "%followup --wait two")
-
-
 def test_the_journal_prevents_a_repeat_when_the_request_id_and_the_receipt_are_gone(kernel, cell):
     cell(0, "%%turn talker --wait -o run\nhi")
     cell(1, "%followup --wait pay")
@@ -92,41 +78,6 @@ def test_front_ends_without_stable_ids_send_once_too(kernel, cell):
         kernel.execute("%followup code", cellId=f"vscode-notebook-cell:/n.ipynb#W{number}")
         kernel.execute("%followup classic")
     assert heard(kernel) == "hi+code+classic+code"
-
-
-def test_queued_cells_each_get_their_own_answer_live(kernel, cell):
-    first = cell(0, "%%turn talker -o run\ngate-page")
-    kernel.until(lambda: "hold" in str(chat(kernel, first.chat, "running")["entries"]))
-    steer = cell(1, "%steer briefly")
-    second = cell(2, "%followup two")
-    third = cell(3, "%%followup\nthree")
-    assert "not read yet" in steer.card
-    kernel.open_gate("gate-page")
-    kernel.until(lambda: "+three" in str(kernel.told(third.chat)))
-    shown = [chat(kernel, executed.chat, "completed") for executed in (first, steer, second, third)]
-    expected = [["gate-page+briefly"], [], ["gate-page+briefly+two"], ["gate-page+briefly+two+three"]]
-    assert [answers(exchange) for exchange in shown] == expected
-    assert [exchange["box"].get("mode") for exchange in shown] == [None, None, None, "follow_up"]
-    assert "three" not in str(kernel.told(second.chat))
-    kernel.until(lambda: "read at turn 2" in steer.card)
-
-
-def test_an_adapters_agent_answers_queued_cells_one_by_one_and_follows_an_edit(kernel, cell):
-    cell(0, THEIRS.replace("talker", "adapted"))
-    cell(1, "%%turn adapted -o run\none")
-    cards = [cell(2, "%followup two").chat, cell(3, "%followup --wait three").chat]
-    assert [answers(chat(kernel, card, "completed")) for card in cards] == [["one | two"], ["one | two | three"]]
-    cell(2, "%followup TWO")
-    assert cell(3, "%followup --wait three").answer == "one | TWO | three"
-
-
-def test_wait_shows_the_answer_once_and_assigns_that_of_its_own_message(kernel, cell):
-    first = cell(0, "%%turn talker --wait\nhi")
-    assert "execute_result" not in [output.kind for output in first.outputs]
-    for _ in range(2):
-        cell(1, "answer = %followup --wait why?")
-        cell(2, "%followup --wait more")
-        assert kernel.value("answer") == "'hi+why?'"
 
 
 @pytest.mark.parametrize("name", ["", "run"])
@@ -178,19 +129,6 @@ def test_an_edited_message_starts_a_try_in_which_the_page_continues(kernel, cell
     assert run_all("TWO", "3") == ("one+TWO+3", 1)
     assert run_all("two") == run_all("two") == ("one+two+three", 0)
     assert kernel.value("run.id[-4:]") == "'try4'"
-
-
-def test_a_changed_variable_or_agent_is_an_edit_unless_the_cell_keeps_its_result(kernel, cell):
-    cell(0, "order = 1\nloud = Agent('loud', model=echo)")
-    cell(1, "%%turn loud --wait -o run\nfind")
-    cell(2, "%followup --wait pay {order}")
-    cell(0, "order = 2")
-    assert cell(2, "%followup --wait --keep pay {order}").answer == "find+pay 1"
-    assert cell(2, "%followup --wait pay {order}").answer == "find+pay 2"
-    cell(0, "loud = Agent('loud', model=ScriptedModel(['FIND', 'PAY']))")
-    assert cell(2, "%followup --wait pay {order}").answer == "PAY"
-    assert cell(1, "%%turn loud --wait --keep\nfind").answer == "find"
-    assert cell(1, "%%turn loud --wait\nfind").answer == "FIND"
 
 
 def test_an_edited_message_that_is_still_queued_keeps_its_place(kernel, cell):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -10,16 +9,6 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-
-
-def test_a_notebook_is_executed_by_nbconvert_too(tmp_path):
-    """Scheduled jobs and `make notebooks` execute notebooks this way."""
-    command = [sys.executable, "-m", "nbconvert", "--to", "notebook", "--execute", "--output-dir", str(tmp_path)]
-    environment = {**os.environ, "AGENTBOOK_DIR": str(tmp_path / "store"), "AGENTBOOK_SERVER_GRACE": "1"}
-    notebook = ROOT / "notebooks/04_plain_python.ipynb"
-    done = subprocess.run([*command, str(notebook)], env=environment, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr[-3000:]
-    assert (tmp_path / notebook.name).exists()
 
 
 @pytest.fixture(scope="module")

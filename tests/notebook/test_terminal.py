@@ -131,7 +131,7 @@ def test_ctrl_c_ends_the_wait_and_gives_the_keyboard_back(terminal, wait):
         assert "continues without this cell" in shown
         assert "Traceback" not in shown
     terminal.execute("from agentbook.book.waiting import front_end")
-    assert "True" in terminal.execute("print(front_end.keyboard.acquire(timeout=30)); front_end.keyboard.release()")
+    assert "True" in terminal.execute("print(front_end.keyboard.acquire()); front_end.keyboard.release()")
     assert "'waiting'" in terminal.execute(f"book.get({run!r}).status")
 
 

@@ -260,7 +260,7 @@ def test_a_reused_row_names_the_arguments_with_which_it_ran(kernel):
     kernel.execute("card_of('reviewed', 'One.')")
     kernel.execute(
         "run = book.start(clerk_with('One.'), 'rude', cell='reviewed')\n"
-        "run.approve(run.pending(60)[0].subject, arguments={'text': 'polite'})\nrun.wait()"
+        "run.approve(run.pending(DEADLINE)[0].subject, arguments={'text': 'polite'})\nrun.wait()"
     )
 
     shown = kernel.execute("run = book.start(clerk_with('Two.'), 'rude', cell='reviewed')\nrun.wait()\nRunCard(run)")

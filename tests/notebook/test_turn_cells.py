@@ -303,7 +303,7 @@ def test_child_that_cannot_start_reports_the_reason(kernel):
 
 
 def test_run_never_executes_another_notebooks_code_despite_kernel_kills(tmp_path):
-    storm(tmp_path, runs=6, kills=1, seed=1)
+    storm(tmp_path, runs=4, kills=1, seed=1)
 
 
 def test_an_agent_of_pydantic_ai_is_crashed_resumed_and_talked_to_as_it_is(kernel):

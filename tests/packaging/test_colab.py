@@ -30,7 +30,7 @@ def colab(tmp_path_factory):
     python = str(venv / "bin" / "python")
     subprocess.run([base, "-m", "venv", "--without-pip", venv], check=True)
     wanted = ["pip", "-r", Path(__file__).with_name("colab.txt")]
-    subprocess.run([sys.executable, "-m", "pip", "--python", python, "install", *quickly, *wanted], check=True)
+    subprocess.run([sys.executable, "-m", "uv", "pip", "install", "--quiet", "--python", python, *wanted], check=True)
     before = installed(venv)
     kernel = Kernel(folder, python).start()
     try:

@@ -120,16 +120,15 @@ def test_a_guide_shows_the_card_as_its_block_left_it(site, page, words):
     assert words in (site / f"docs/how-to/{page}.html").read_text("utf-8")
 
 
-def test_each_answer_to_a_crash_opens_at_the_last_record_before_the_takeover(site):
+def test_each_answer_to_a_crash_opens_at_the_last_record_before_the_takeover(site, browser):
     predictions = ["outcome unknown", "runs again", "outcome unknown"]
-    with chromium() as browser:
-        page = browser.new_page()
+    with browser.new_page() as page:
         page.set_default_timeout(BROWSER_DEADLINE_MS)
         page.goto((site / "docs/tutorial/predict.html").as_uri())
         for answer, prediction in zip(page.locator("details.answer").all(), predictions, strict=True):
             answer.get_by_text("Show the answer").click()
             card = answer.frame_locator("iframe")
-            expect(card.locator("[aria-current]")).to_contain_text(prediction, timeout=BROWSER_DEADLINE_MS)
+            expect(card.locator("[aria-current]")).to_contain_text(prediction)
             assert "process 2" not in card.get_by_role("table").inner_text()
             card.get_by_role("slider").press("ArrowRight")
             assert card.get_by_role("slider").get_attribute("aria-valuetext").endswith("claim")
@@ -232,12 +231,17 @@ def site_url(site):
         server.shutdown()
 
 
+@pytest.fixture(scope="module")
+def browser():
+    with chromium() as browser:
+        yield browser
+
+
 @pytest.fixture
-def tab(site, site_url):
+def tab(browser, site, site_url):
     """A browser's tab, in which neither a page nor its worker may request anything from outside the site."""
     requested = []
-    with chromium() as browser:
-        tab = browser.new_page(base_url=site_url, reduced_motion="reduce")
+    with browser.new_page(base_url=site_url, reduced_motion="reduce") as tab:
         tab.set_default_timeout(BROWSER_DEADLINE_MS)
         tab.context.on("request", lambda request: requested.append(request.url))
         yield tab
@@ -272,7 +276,7 @@ def solution(number, work):
     return f"import random\nMEMORY = {{}}\n{helper}\ndef level{number}{signature_and_body}"
 
 
-def test_each_starter_of_the_fence_page_gets_the_counterexample_of_the_notebook(tab):
+def test_each_starter_of_the_fence_page_gets_the_counterexample_of_the_notebook_also_on_a_phone(tab):
     tab.goto(FENCE)
     for grade in fence.grade(ROOT / "notebooks/13_build_a_fence.ipynb"):
         level = FenceLevel(tab, grade.level)
@@ -280,6 +284,14 @@ def test_each_starter_of_the_fence_page_gets_the_counterexample_of_the_notebook(
         diagram = level.box.get_by_role("img")
         expect(diagram).not_to_have_js_property("naturalWidth", 0)
         assert diagram.get_attribute("alt") == repr(grade).partition("The shortest schedule:\n")[2]
+
+    tab.set_viewport_size({"width": 360, "height": 740})
+    level = FenceLevel(tab, 5)
+    expect(level.box.get_by_role("img")).to_be_hidden()
+    schedule = level.box.get_by_role("table")
+    for text in ("worker A", "receipt#1", "worker B", "receipt#2"):
+        box = schedule.get_by_text(text).first.bounding_box()
+        assert 0 <= box["x"] < box["x"] + box["width"] <= 360, text
 
 
 @pytest.mark.skipif(not EXHAUSTIVE, reason="runs in `make soak NAME=exhaustive`")
@@ -331,21 +343,13 @@ def test_the_downloaded_file_gets_the_grades_that_the_fence_page_shows(tab, tmp_
     assert [repr(grade).splitlines()[0] for grade in grades] == [text.strip().splitlines()[0] for text in shown]
 
 
-def test_a_counterexample_shows_both_workers_on_a_phone(tab):
-    tab.set_viewport_size({"width": 360, "height": 740})
-    tab.goto(FENCE)
-    level = FenceLevel(tab, 5)
-    level.check()
-    expect(level.box.get_by_role("img")).to_be_hidden()
-    schedule = level.box.get_by_role("table")
-    for text in ("worker A", "receipt#1", "worker B", "receipt#2"):
-        box = schedule.get_by_text(text).first.bounding_box()
-        assert 0 <= box["x"] < box["x"] + box["width"] <= 360, text
-
-
-def test_the_fence_page_shows_prints_and_errors_as_text(tab):
+def test_the_fence_page_tries_a_failed_download_again_and_shows_prints_and_errors_as_text(tab):
+    tab.context.route("**/*.wasm", lambda route: route.abort())
     tab.goto(FENCE)
     level = FenceLevel(tab, 1)
+    assert "Python did not load" in level.check()
+    tab.context.unroute("**/*.wasm")
+
     source = "def level1(log, bank):\n    print('<hr>', log.append('<hr>'))\n    raise ValueError('<hr>')"
     assert "ValueError in line 3: <hr>" in level.check(source)
     assert level.box.locator(".fence-printed").inner_text() == "Worker A starts, and prints:\n<hr> 1"
@@ -365,15 +369,6 @@ def test_the_fence_page_keeps_code_across_a_reload_and_can_undo_a_reset(tab):
     expect(level.editor).to_contain_text("def level2")
     tab.keyboard.press("ControlOrMeta+z")
     expect(level.editor).to_have_text("half = 1 / 2")
-
-
-def test_the_fence_page_tries_a_failed_download_again(tab):
-    tab.context.route("**/*.wasm", lambda route: route.abort())
-    tab.goto(FENCE)
-    level = FenceLevel(tab, 1)
-    assert "Python did not load" in level.check()
-    tab.context.unroute("**/*.wasm")
-    assert "paid twice" in level.check()
 
 
 def test_the_fence_page_says_how_to_serve_it_when_opened_as_a_file(tab, site):

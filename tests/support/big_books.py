@@ -9,6 +9,7 @@ from datetime import datetime, timedelta
 from agentbook.durable.journal.records import timestamp
 from agentbook.jetstream.client import reading
 from agentbook.jetstream.client.streams import JOURNAL, RUNS
+from support.deadlines import DEADLINE
 
 _IN_FLIGHT = 200
 _SEQUENCE = re.compile(rb'("(?:accepted_seq|journal_seq|head|prev|intent|intent_seq|of)":)(\d+)')
@@ -42,7 +43,7 @@ async def _copy_runs(connection, run_ids, copies, journals):
             messages += [_copied(stored, run, copy, moved) for stored in (*records[run], snapshot)]
             ids.append(copy)
         if len(messages) >= _IN_FLIGHT or number == copies - 1:
-            await asyncio.gather(*(connection.publish(*message, timeout=60) for message in messages))
+            await asyncio.gather(*(connection.publish(*message, timeout=DEADLINE) for message in messages))
             messages.clear()
     return ids
 

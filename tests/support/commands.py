@@ -5,13 +5,27 @@ import os
 import runpy
 import subprocess
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from agentbook.crashlab import fork_server
 from support.deadlines import DEADLINE
 
+COMMAND_MODULES = ("agentbook.cli.app", "agentbook.cli.runs", "agentbook.cli.worker")
+"""tests/conftest.py has the fork server import these, because that takes longer than most commands."""
+
 _STREAMS = {1: "stdout", 2: "stderr"}
+
+
+@contextmanager
+def preloaded(*modules):
+    """Within the block, the fork server's children find these modules imported. No child may be running at its ends."""
+    fork_server.preload(*modules)
+    try:
+        yield
+    finally:
+        fork_server.preload(*COMMAND_MODULES)
 
 
 def run_agentbook(*arguments, env, timeout=DEADLINE) -> subprocess.CompletedProcess[str]:

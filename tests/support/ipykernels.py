@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from support.deadlines import DEADLINE
+
 INSTALLED = "installed"
 
 
@@ -21,5 +23,5 @@ def path_of(version: str, folder: Path) -> dict[str, str]:
         return {}
     # It alone: what it needs is installed, and serves them all.
     fetch = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps"]
-    subprocess.run([*fetch, "--target", str(folder), f"ipykernel=={version}.*"], check=True, timeout=120)
+    subprocess.run([*fetch, "--target", str(folder), f"ipykernel=={version}.*"], check=True, timeout=DEADLINE)
     return {"PYTHONPATH": str(folder)}

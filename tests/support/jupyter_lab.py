@@ -27,9 +27,17 @@ from support.processes import wait_until
 from support.wheel_reader import READER
 
 ROOT = Path(__file__).parents[2]
+_DISABLED_FEATURES = [
+    # Each new window would spend over a second on the pop-ups of an address bar that nobody sees.
+    "WebUIOmniboxPopup,WebUIOmniboxAimPopup",
+    # This list replaces Playwright's own, so it repeats the features that disturb automation or use the network.
+    "AvoidUnnecessaryBeforeUnloadCheckSync,DestroyProfileOnBrowserClose,PaintHolding,ThirdPartyStoragePartitioning",
+    "AvoidCorsURLLoaderRestartOnRedirect,HttpsFirstBalancedModeAutoEnable,HttpsUpgrades",
+    "AimEnabled,LensOverlay,MediaRouter,NetworkTimeServiceQuerying,OptimizationHints,PreconnectToSearch",
+]
 ARGUMENTS = [
     "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
-    "--disable-component-update", "--disable-sync",
+    "--disable-component-update", "--disable-sync", f"--disable-features={','.join(_DISABLED_FEATURES)}",
 ]  # fmt: skip
 
 _AXE = ROOT / "widgets/node_modules/axe-core/axe.min.js"
@@ -155,7 +163,7 @@ class Workspace:
 
 
 class Lab(Workspace):
-    """``agentbook lab`` on a folder."""
+    """``agentbook lab`` on a copy of the tutorial."""
 
     def start(self) -> Lab:
         """Start it, and wait until it answers."""
@@ -274,6 +282,11 @@ class NotebookPage:
             }""",
             [old, new],
         )
+
+    def sources(self) -> list[str]:
+        """The text of each cell. An editor renders only the lines that are in sight."""
+        cells = "jupyterapp.shell.currentWidget.content.model.sharedModel.cells"
+        return self.page.evaluate(f"{cells}.map((cell) => cell.getSource())")
 
     def replace_cells(self, cells: list[str]) -> None:
         """Replace all cells and their outputs. The kernel stays."""

@@ -280,7 +280,8 @@ class Cell:
 
     @property
     def has_ended(self) -> bool:
-        mine = [each for each in list(self.kernel.heard) if each.parent == self.message and each.kind == "status"]
+        newest_first = self.kernel.heard[::-1]
+        mine = (each for each in newest_first if each.parent == self.message and each.kind == "status")
         return any(each.content["execution_state"] == "idle" for each in mine)
 
     @property

@@ -19,7 +19,6 @@ from inspect import iscoroutinefunction
 from pathlib import Path
 from typing import NamedTuple
 
-import anthropic
 import httpx2
 import openai
 
@@ -103,6 +102,8 @@ def openai_loop(prompt, setup, messages=None):
 
 async def anthropic_loop(prompt, setup):
     """Messages, asynchronous, with the calls of a reply in tasks."""
+    import anthropic  # it takes two seconds, which the child processes that run another loop need not spend
+
     tools, slots = {each.__name__: each for each in setup.tools}, asyncio.Semaphore(setup.concurrency or 8)
     offered = [{"name": name, "input_schema": {"type": "object"}} for name in tools]
     messages = [{"role": "user", "content": prompt}]

@@ -9,6 +9,7 @@ import threading
 
 from agentbook import Agent, ToolCall, sub_agent, tool
 from agentbook.models import ToolMessage
+from support.deadlines import DEADLINE
 
 log: list[str] = []
 gates: dict[str, threading.Event] = {}
@@ -28,7 +29,7 @@ def mail(text: str) -> str:
     log.append(f"mail {text}")
     gate = gates.get(text)
     if gate is not None:
-        assert gate.wait(60)
+        assert gate.wait(DEADLINE)
     if text == "timeout":
         raise TimeoutError("no answer")
     if text == "bounce":

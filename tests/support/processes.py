@@ -47,10 +47,11 @@ def naming(place: Path) -> list[int]:
 
 def wait_until(condition, seconds: float = DEADLINE) -> None:
     """Wait on an effect that nobody announces."""
-    end = time.monotonic() + seconds
+    start = time.monotonic()
     while not condition():
-        assert time.monotonic() < end, f"not within {seconds:g} s"
-        time.sleep(0.01)
+        waited = time.monotonic() - start
+        assert waited < seconds, f"not within {seconds:g} s"
+        time.sleep(0.01 if waited < 0.5 else 0.05)  # a condition often sends requests, which compete with the work
 
 
 def suspend(pid: int) -> None:

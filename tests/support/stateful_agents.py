@@ -3,6 +3,7 @@
 from agentbook import ToolCall, tool
 from agentbook.jetstream.client.shared_objects import SharedObjects
 from agentbook.jetstream.client.streams import PAYLOADS
+from support.deadlines import DEADLINE
 from support.planned_agents import gates, log, planned_agent
 
 
@@ -13,7 +14,7 @@ def note(text: str, *, call: ToolCall) -> str:
     call.state.setdefault("notes", []).append(text)
     gate = gates.get(text)
     if gate is not None:
-        assert gate.wait(60)
+        assert gate.wait(DEADLINE)
     if text == "bad":
         raise ValueError("no good")
     return "noted"

@@ -14,6 +14,7 @@ from contextlib import suppress
 import pytest
 from support.agent_hosts import AGENT_HOSTS, TOKENS, HostedTool
 from support.agents import checkout
+from support.commands import preloaded
 from support.deadlines import DEADLINE, NEVER
 from support.library_loops import LOOPS, SLOW_IMPORTS
 from support.processes import wait_until
@@ -41,7 +42,6 @@ from agentbook.base import system
 from agentbook.base.failpoints import FAILPOINTS, SAGA_FAILPOINTS
 from agentbook.base.settings import Settings
 from agentbook.book.runtime.definitions import first_snapshot
-from agentbook.crashlab import fork_server
 from agentbook.history.crash_prediction import predict
 from agentbook.history.run_history import History
 
@@ -131,7 +131,7 @@ NOT_OF_AGENTS = {
     "after_wake",
     "after_reservation",
 }
-"""These need a workflow's saga or timer (tests/crash/test_failpoints.py), or an effect key (soak/faults/effect_keys.py)."""
+"""These need a workflow's saga or timer (crash/test_failpoints.py), or an effect key (soak/faults/effect_keys.py)."""
 
 SYNONYMS = {"after_step_attempt", "inside_step", "after_step_value", "after_append"}
 """An agent reaches these where it reaches another failpoint. The differential test crashes at every record."""
@@ -164,10 +164,11 @@ def test_every_failpoint_that_an_agent_reaches_has_a_kill():
 
 @pytest.fixture(scope="module")
 def side_by_side(request, agentbook_server, tmp_path_factory):
-    fork_server.preload("agentbook.adapters.pydantic_ai.agent", "pydantic_ai.models.function", *SLOW_IMPORTS)
-    with beginning(request, agentbook_server, tmp_path_factory.mktemp("kills"), ack_wait=1.0) as running:
+    with (
+        preloaded("agentbook.adapters.pydantic_ai.agent", "pydantic_ai.models.function", *SLOW_IMPORTS),
+        beginning(request, agentbook_server, tmp_path_factory.mktemp("kills"), ack_wait=1.0) as running,
+    ):
         yield running
-    fork_server.preload()
 
 
 @pytest.mark.rule("existing-agents-are-durable")

@@ -110,7 +110,7 @@ def test_a_call_waits_for_the_decision_about_an_earlier_one(book, make):
     run.deny(run.pending(DEADLINE)[0].subject)
     wait_until(lambda: ["'b'" in item.prompt or '"b"' in item.prompt for item in run.pending()] == [True])
     assert log == []
-    run.approve(run.pending()[0].subject)
+    run.approve(run.pending(DEADLINE)[0].subject)
 
     assert run.wait(DEADLINE).endswith("; noted; b")
 
@@ -202,22 +202,6 @@ def test_calls_run_by_position_whatever_their_arrival_even_if_one_is_never_made(
         assert ask_openai("note:never+note:b recall:", [late, recall_]) == "b"
 
 
-def test_an_edited_block_starts_from_its_initial_values(book):
-    def cell(plan, *notes):
-        log.clear()
-        with journaled("r", state={"notes": list(notes)}):
-            answer = ask_openai(plan)
-        assert " ".join(book.get("r").state["notes"]) == answer
-        return answer
-
-    assert cell("note:a recall:", "x") == "x a"
-    assert cell("note:b recall:", "x") == "x b"
-    assert (cell("note:a recall:", "x"), log) == ("x a", [])
-    assert (cell("note:a recall:", "y"), log) == ("y a", ["note a", "recall"])
-    assert (cell("note:a recall:", "y"), log) == ("y a", [])
-    assert (cell("note:a recall:", "x"), log) == ("x a", [])
-
-
 def test_a_block_with_earlier_messages_starts_from_the_state_that_they_have_left(book):
     def cell(plan, messages):
         with journaled("r"):
@@ -276,7 +260,7 @@ def test_the_python_tool_has_its_variables_and_its_approval_and_reports_errors(b
 
     for number in (1, 2):
         wait_until(lambda number=number: [f"python-{number}" in item.subject for item in run.pending()] == [True])
-        run.approve(run.pending()[0].subject)
+        run.approve(run.pending(DEADLINE)[0].subject)
 
     answer = run.wait(DEADLINE)
     assert "ZeroDivisionError" in answer

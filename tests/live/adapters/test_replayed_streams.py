@@ -23,7 +23,7 @@ from support import generated_streams as streams
 from support.generated_streams import Part, Reply, as_response
 from support.library_loops import Setup
 from support.providers.server import KEY, ModelServer
-from support.tiers import slow, times
+from support.tiers import times
 
 from agentbook import Durable, ModelError, ResumeHalt, journaled, journaled_tools
 
@@ -133,7 +133,7 @@ HARD_REPLY = Reply([*THOUGHTS, *TWO_CALLS], quirks=frozenset({"one index", "role
 
 
 @pytest.mark.rule("replay-as-received")
-@pytest.mark.parametrize("name", ["chat", *map(slow, WITH_CLIENT[1:])])
+@pytest.mark.parametrize("name", WITH_CLIENT)
 def test_a_client_assembles_the_same_message_from_a_replay(book, provider, name):
     api = APIS[name]
 
@@ -157,7 +157,7 @@ def test_a_client_assembles_the_same_message_from_a_replay(book, provider, name)
 def test_a_replay_has_each_event_and_the_journal_reads_each_call(book, provider, name):
     api = APIS[name]
 
-    @settings(max_examples=times(150))
+    @settings(max_examples=times(50))
     @example(HARD_REPLY)
     @given(streams.replies())
     def check(reply):

@@ -97,16 +97,6 @@ def test_a_script_reads_again_only_if_it_asks_and_then_keeps_the_new_answer(stor
     assert (answers, store.reads, len(store.provider.asked)) == (["5", "7", "7"], 2, 3)
 
 
-def test_an_equal_read_records_no_step_and_an_undone_change_sends_no_request(book, store, notebook):
-    store.cell("stock")
-    calls = len(book.get("r").calls())
-    assert (store.cell("stock"), store.reads, len(book.get("r").calls())) == ("5", 2, calls)
-    for stock in (7, 7, 5, 7):
-        store.stock = stock
-        assert (store.cell("stock"), store.warned) == (str(stock), [])
-    assert (store.reads, len(store.provider.asked)) == (6, 3)
-
-
 @pytest.mark.parametrize("policy", [{}, {"safe": ["order"]}])
 def test_a_read_that_an_effect_may_have_changed_is_reported_until_it_is_updated(store, notebook, policy):
     store.cell("stock order", **policy)

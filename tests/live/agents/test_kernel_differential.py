@@ -64,12 +64,12 @@ def assert_equal_or_told(cells, found, expected, restart):
 
 
 @pytest.mark.rule("kernel-is-like-a-notebook")
-@pytest.mark.parametrize(("seed", "count"), [(0, 2), *((seed, 8) for seed in range(1, 1 + tiers.times(10)))])
-def test_cells_behave_as_in_ipython_or_the_restart_is_announced(new_book, monkeypatch, tmp_path, seed, count):
+@pytest.mark.parametrize("seed", range(1, 11 if tiers.EXHAUSTIVE else 2))
+def test_cells_behave_as_in_ipython_or_the_restart_is_announced(new_book, monkeypatch, tmp_path, seed):
     """Each call meets one of the events. Four consecutive seeds try every event at every call."""
     monkeypatch.setattr(kernel_pool, "MOST_KERNELS", 1)
     pid = tmp_path / "pid"
-    cells = [f"{SETUP}\nopen({str(pid)!r}, 'w').write(str(os.getpid()));", *generate(seed, count)]
+    cells = [f"{SETUP}\nopen({str(pid)!r}, 'w').write(str(os.getpid()));", *generate(seed, 8)]
     print(json.dumps(cells, indent=1))
     events = {at: EVENTS[(seed + at) % len(EVENTS)] for at in range(1, len(cells))}
     edited = {at: [*cells[:at], OTHER_CELL, *cells[at:]] for at, event in events.items() if event in ("try", "fork")}
@@ -136,8 +136,8 @@ print(json.dumps([found, os.getpid(), random.random(), np.random.rand()]))
 
 
 @pytest.mark.rule("runs-share-no-kernel")
-@pytest.mark.parametrize("rows", [3, 50])
-def test_no_row_of_a_batch_finds_what_another_has_left(new_book, monkeypatch, rows):
+def test_no_row_of_a_batch_finds_what_another_has_left(new_book, monkeypatch):
+    rows = tiers.times(50)
     monkeypatch.setattr(kernel_pool, "MOST_KERNELS", rows // 3)
 
     async def model(request):

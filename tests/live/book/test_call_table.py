@@ -8,6 +8,7 @@ from datetime import timedelta
 import pandas as pd
 import pytest
 from support.commands import run_agentbook
+from support.deadlines import DEADLINE
 from support.processes import environment
 
 from agentbook import (
@@ -140,7 +141,7 @@ def test_a_period_selects_the_recent_calls_of_an_old_run(new_book, clock):
 
     book = new_book(clock=clock)
     run = book.start(patient)
-    run.pending()
+    run.pending(DEADLINE)
     clock.advance(timedelta(days=8))
     run.answer("ship", "yes")
     run.wait()

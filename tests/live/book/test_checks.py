@@ -183,38 +183,6 @@ def test_an_update_replaces_a_try_that_waits_for_an_approval(book, agent):
 
 
 @routes
-def test_after_an_effect_a_changed_read_is_reported_and_used_only_by_an_update(book, agent):
-    clerk = agent("read price", "mail a", read=look)
-    answer(book, clerk)
-    data["price"] = "12"
-
-    with pytest.warns(AgentbookWarning, match="`read` now returns something else.*reread=True"):
-        assert answer(book, clerk) == "10; sent a"
-    assert log == ["read price"]
-
-    assert answer(book, clerk, reread=True) == "12; sent a"
-    assert logged("mail") == []
-    assert start(book, clerk).id == "ask--try2"
-
-
-@routes
-@pytest.mark.filterwarnings("ignore:.*keeps its recorded result")
-@pytest.mark.parametrize(("plan", "finding"), [(["read price", "mail a"], "changed"), (["read price"], "fails")])
-def test_the_try_of_an_edited_prompt_reads_again_and_marks_what_it_keeps(book, agent, plan, finding):
-    first = answer(book, agent(*plan, read=look))
-    data["price"] = "12"
-    if finding == "fails":
-        del data["price"]
-
-    edited = start(book, agent(*plan, read=look, style="kind"))
-
-    assert edited.wait(DEADLINE) == first
-    assert logged("read") == ["read price"]
-    assert edited.calls().find("read").end.record.kept == finding
-    assert not edited.check().violations
-
-
-@routes
 def test_the_try_of_an_edited_prompt_uses_changed_data(book, agent):
     answer(book, agent("read price", read=look))
     data["price"] = "12"

@@ -10,6 +10,7 @@ import pytest
 from support.big_books import copy_runs, messages_read
 from support.deadlines import NEVER
 from support.processes import wait_until
+from support.tiers import times
 from typer.testing import CliRunner
 
 import agentbook
@@ -54,8 +55,8 @@ def ids(runs):
     return [info.id for info in runs]
 
 
-@pytest.mark.parametrize("size", [500, 20_000])
-def test_listings_read_few_snapshots_of_a_big_book(unaudited, size):
+def test_listings_read_few_snapshots_of_a_big_book(unaudited):
+    size = times(20_000)
     oldest = unaudited.start(asks, run_id="oldest")
     wait_until(lambda: oldest.status == "waiting")
     fill(unaudited, size)
@@ -84,8 +85,8 @@ def test_listings_read_few_snapshots_of_a_big_book(unaudited, size):
         assert cheaply(call, LiveRuns(book).dashboard, 25, RunQuery()).more == size + 1 - 25
 
 
-@pytest.mark.parametrize("size", [200, 20_000])
-def test_a_lost_dispatch_is_repaired_in_the_first_pass(unaudited, monkeypatch, size):
+def test_a_lost_dispatch_is_repaired_in_the_first_pass(unaudited, monkeypatch):
+    size = 200
     book = unaudited
     monkeypatch.setattr(periodic_repair, "AT_ONCE", size // 20)
     book.register(echo)

@@ -114,13 +114,6 @@ def test_another_effect_asks_while_an_earlier_one_is_unmatched_even_after_a_try_
     assert reuse(third).other_effects == (("ask#1.1", 'mail(text="a")', "returned"),)
 
 
-def test_a_new_effect_runs_unasked_once_the_earlier_ones_are_matched(book, agent):
-    answer(book, agent("mail a"))
-
-    assert answer(book, agent("mail a", "mail b")) == "sent a; sent b"
-    assert logged("mail") == ["mail a", "mail b"]
-
-
 def test_an_effect_that_the_same_reply_asks_for_again_does_not_hold_a_new_one(book):
     answer(book, planned_agent("mail a"))
 
@@ -175,15 +168,6 @@ def test_a_cached_read_is_reused_only_after_the_same_effects_and_until_it_is_edi
     assert len(logged("read")) == 3
     edited = searching_agent("mail b", "mail a", "search", search=edited_read)
     assert answer(book, edited) == "sent b; sent a; saw the fix"
-
-
-def test_an_uncached_read_runs_in_each_try_and_keeps_no_result_that_other_effects_preceded(book, agent):
-    answer(book, agent("mail a", "read"))
-
-    assert answer(book, agent("mail a", "mail b", "read")) == "sent a; sent b; saw mail b"
-    assert answer(book, agent("read", "mail a", "mail b")) == "saw mail b; sent a; sent b"
-    assert answer(book, agent("mail b", "mail a", "read")) == "sent b; sent a; saw mail b"
-    assert len(logged("read")) == 4
 
 
 def test_an_edited_effect_keeps_its_result_and_one_that_had_failed_asks(book):

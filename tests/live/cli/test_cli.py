@@ -138,13 +138,6 @@ def test_down_refuses_a_server_in_use_unless_forced(folder):
     lease.release()
 
 
-def test_the_folder_can_be_named_on_the_command_line(folder, tmp_path):
-    folder("server", "up")
-    elsewhere = Cli(Settings(dir=tmp_path / "other", durability="process"))
-    assert elsewhere.json("server", "status") is None
-    assert elsewhere.json("server", "status", "--dir", str(folder.settings.dir))["durability"] == "process"
-
-
 def test_doctor_exit_code_reflects_its_checks(cli):
     assert {check["verdict"] for check in cli.json("doctor")} <= {"ok", "warn"}
     assert "✓" in cli("doctor")

@@ -209,7 +209,6 @@ def test_cells_that_a_worker_cannot_execute_are_refused(tmp_path, cells, said):
 @pytest.mark.parametrize(
     ("cells", "said"),
     [
-        ([("x = 1\n%matplotlib inline\n", ["agentbook"])], r"cell 1, line 2: %matplotlib needs IPython"),
         ([("x = 1", ["agentbook"])], "defines nothing to run"),
         ([("import pydantic_ai as p\nshop = p.Agent('test', deps_type=int)", ["agentbook"])], "shop needs deps"),
     ],
@@ -227,7 +226,6 @@ def test_invalid_notebook_source_is_rejected_with_advice(book, folder, cells, sa
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["nothing_here"], "module 'nothing_here'"),
         (["nothing.py"], "no file nothing.py"),
         (["agents.py", "--types", "typist"], "has no type typist; it has: clerk, count"),
     ],

@@ -17,7 +17,7 @@ from mcp.server.mcpserver import MCPServer
 from mcp.server.mcpserver.exceptions import ToolError as McpToolError
 from mcp.types import ToolAnnotations
 from pydantic_ai.models.function import FunctionModel
-from support.deadlines import NEVER
+from support.deadlines import DEADLINE, NEVER
 from support.gateways import serving
 from support.processes import wait_until
 
@@ -409,7 +409,7 @@ def check_approve(bank, start):
     bank.after_approval = lambda: None
     run = start(approve=True)
     assert ([item.kind for item in run.pending()], bank.payments) == (["approval"], 0)
-    run.approve(run.pending()[0].subject)
+    run.approve(run.pending(DEADLINE)[0].subject)
     bank.after_approval()
     assert (run.wait(), bank.payments) == ("Done.", 1)
 

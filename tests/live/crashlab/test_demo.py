@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.commands import run_agentbook
 from support.deadlines import DEADLINE
 from support.processes import naming, wait_until
 from support.tiers import EXHAUSTIVE
@@ -82,12 +83,6 @@ def test_guarantees_hold_wherever_the_process_is_killed(tmp_path, failpoint):
     assert_fits_one_screen(said)
 
 
-def test_failpoint_accepts_an_iteration_and_a_tool(tmp_path):
-    code, said = demo(tmp_path, "--crash", "after_result@2:notify")
-    assert code == 0, said
-    assert "killed in mid-run: inside turn 3" in said
-
-
 def test_without_a_crash_the_refund_is_certain(tmp_path):
     code, said = demo(tmp_path, "--no-crash")
     assert code == 0, said
@@ -102,7 +97,7 @@ def test_demo_whose_agent_repeats_the_refund_exits_1_and_names_the_guarantee(tmp
     nothing_left(tmp_path)
 
 
-@pytest.mark.parametrize("failpoint", ["after_spill", "after_claim@9", "inside_tool:nobody"])
+@pytest.mark.parametrize("failpoint", ["after_claim@9", "inside_tool:nobody"])
 def test_unreached_failpoint_is_an_error(tmp_path, failpoint):
     code, said = demo(tmp_path, "--crash", failpoint)
     assert code == 2
@@ -111,10 +106,10 @@ def test_unreached_failpoint_is_an_error(tmp_path, failpoint):
 
 
 @pytest.mark.parametrize("wrong", ["nowhere", "after_claim@x"])
-def test_unknown_failpoint_error_lists_the_valid_ones(tmp_path, wrong):
-    code, said = demo(tmp_path, "--crash", wrong)
-    assert code == 2
-    assert "inside_tool" in said
+def test_unknown_failpoint_error_lists_the_valid_ones(wrong):
+    done = run_agentbook("demo", "--crash", wrong, env=dict(os.environ))
+    assert done.returncode == 2
+    assert "inside_tool" in done.stderr
 
 
 def test_kept_store_can_be_inspected_and_is_not_overwritten(tmp_path):

@@ -257,7 +257,7 @@ def test_a_customer_waits_for_an_approval_and_sees_only_the_replies(gateway, cha
     def decide(event):
         if event["type"] == "STEP_STARTED":
             run = gateway.book.get(thread)
-            (asked,) = run.pending()
+            (asked,) = run.pending(DEADLINE)
             body = {"threadId": thread, "runId": "r", "messages": []}
             for id_ in (f"approve:{asked.subject}", asked.subject, "approve:refund"):
                 resume = [{"interruptId": id_, "status": "resolved", "payload": True}]
@@ -297,7 +297,7 @@ def test_a_customer_sees_neither_nested_agents_nor_deferred_calls_nor_the_back_e
 
     def answer(event):
         if event["type"] == "STEP_STARTED":
-            (asked,) = run.pending()
+            (asked,) = run.pending(DEADLINE)
             resume = [{"interruptId": asked.subject, "status": "resolved", "payload": "forged"}]
             body = {"threadId": "nested", "runId": "r", "messages": [], "resume": resume}
             assert gateway.client(token).post("/agui/bank", json=body).status_code == 403

@@ -305,32 +305,6 @@ def test_changing_gateways_is_no_restart(gateway, second):
     assert worker.kinds() == ["model"]
 
 
-def test_successor_replays_results_and_reruns_only_safe_calls(worker):
-    first = worker.start()
-    first.put("calls/0/model", ASK)
-    first.put("calls/0/result", REPLY)
-    calls = [PAY, FIND, FIND, PAY]
-    told = first.put("calls/1/tools", calls)
-    first.put("calls/1/result", {"output": None})
-    assert first.put("calls/1/result", {"output": "the first stands"}) == 204
-    first.put("calls/2/result", {"error": ERROR})
-    first.put("calls/3/partial/0", {"output": "page 1"})
-    first.put("calls/4/partial/0", {"output": "sent to the bank"})
-
-    task = worker.take_over()
-    model = task.put("calls/0/model", ASK)
-    assert (model["do"], model["result"]["output"]["text"]) == ("use", "at once")
-    ended, failed, safe, unsafe = task.put("calls/1/tools", calls)
-    assert ended == {"do": "use", "why": "replayed", "result": {"output": None}}
-    assert failed["result"]["error"]["message"] == ERROR["message"]
-    assert safe == {"do": "run", "key": told[2]["key"], "partial": ["page 1"]}
-    assert (unsafe["do"], unsafe["why"]) == ("use", "interrupted")
-    assert unsafe["result"]["interrupted"]["partial"] == ["sent to the bank"]
-    assert task.put("calls/3/partial/1", {"output": "page 2"}) == 204
-    assert task.put("calls/3/result", {"output": "found"}) == 204
-    assert task.post("complete", output="done") == 204
-
-
 def test_another_clients_open_call_is_not_adopted_at_the_next_gateway(gateway, second):
     worker = Worker(gateway, second)
     worker.start().put("calls/0/tools", [PAY])

@@ -159,7 +159,7 @@ def test_a_dashboard_opens_with_its_questions_so_that_a_page_that_reconnects_kee
 def test_a_message_cannot_pass_for_an_answer(gateway):
     run = gateway.book.start(asking, None)
     wait_until(run.pending)
-    (question,) = run.pending()
+    (question,) = run.pending(DEADLINE)
     said = send(gateway.http, run.id, "say", mode="answer", text="x", request=inputs.ANSWER + question.subject)
     assert said.is_client_error
     assert run.pending()
@@ -177,7 +177,7 @@ def test_a_button_that_is_pressed_again_does_not_settle_the_next_halt(gateway, w
     run = gateway.book.start(what, "go")
     with watching(gateway.http, run=run.id) as told:
         ask = first_ask(told)
-    (first,) = run.pending()
+    (first,) = run.pending(DEADLINE)
     pressed = {"subject": ask["subject"], "since": ask.get("since"), "outcome": "did_not_happen"}
     assert send(gateway.http, run.id, kind, **pressed).status_code == 200
     wait_until(lambda: any(each.since != first.since for each in run.pending()))

@@ -13,6 +13,7 @@ import pytest
 from support.deadlines import DEADLINE, NEVER
 from support.gateways import serve_command
 from support.processes import wait_until
+from support.tiers import times
 
 from agentbook import Agent, ScriptedModel, workflow
 from agentbook.book.live.followers import LiveChat, LiveRun
@@ -61,13 +62,12 @@ def consumers(book):
 
 
 @pytest.mark.parametrize("kind", PATHS)
-@pytest.mark.parametrize("cuts", [10, 100])
-def test_a_stream_cut_many_times_has_each_record_once_in_order(gateway, monkeypatch, kind, cuts):
+def test_a_stream_cut_many_times_has_each_record_once_in_order(gateway, monkeypatch, kind):
     monkeypatch.setattr("agentbook.jetstream.client.reading._INACTIVE", NEVER)  # the gateway must delete its consumers
     run, chance = waiting(gateway, [10] * 150), random.Random(7)
     path, got = PATHS[kind].format(run.id), []
     run.answer("go", True)
-    for size in [*(chance.randrange(700) for _ in range(cuts)), None]:
+    for size in [*(chance.randrange(700) for _ in range(times(100))), None]:
         with ExitStack() as stack:
             got += parsed(opened(stack, gateway, path, got[-1]["id"] if got else "").read(size))
     assert got.pop() == {"event": "end", "data": {}}

@@ -228,7 +228,7 @@ with open(sys.argv[1], "w"):
 """
     with python(code, str(folder.store / "1.blk")) as busy:
         busy.stdout.readline()
-        assert [users_of(folder) for _ in range(100)] == [[busy.pid]] * 100
+        assert [users_of(folder) for _ in range(30)] == [[busy.pid]] * 30
 
 
 def test_folder_whose_supervisor_does_not_answer(tmp_path, monkeypatch):

@@ -41,9 +41,8 @@ def test_the_page_quotes_the_files():
         assert code in (EXAMPLE / name).read_text("utf-8")
 
 
-@pytest.mark.parametrize("selection", ["two_tickets", "any_point", "not two_tickets and not any_point"])
-def test_its_own_tests_pass(copy, selection):
-    python(*PYTEST, "-k", selection)
+def test_its_own_tests_pass(copy):
+    python(*PYTEST)
 
 
 def test_its_crash_test_fails_if_the_refund_is_declared_safe(copy):

@@ -1,7 +1,7 @@
 """Thousands of runs in one book, and what is left of them there: memory, threads, files, consumers, subscriptions.
 
-`python -m soak.faults.leaks [--runs 2000]` (``make soak NAME=endurance``) prints a line for each fifth of them; 1 if anything
-grows.
+`python -m soak.faults.leaks [--runs 2000]` (``make soak NAME=endurance``) prints a line for each fifth of them,
+and exits with 1 if anything grows.
 """
 
 from __future__ import annotations

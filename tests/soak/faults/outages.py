@@ -1,4 +1,4 @@
-"""Real outages of a book's disk, server, network and clock, for `make soak NAME=outages` and `make soak NAME=chaos`. Linux only.
+"""Real outages of a book's disk, server, network and clock, for the soaks `outages` and `chaos`. Linux only.
 
 Each is a context manager: it lasts as long as its block.
 """
@@ -81,7 +81,7 @@ def _signal(pid: int, sent: int) -> None:
 
 def kill(pid: int) -> None:
     _signal(pid, signal.SIGKILL)
-    wait_until(lambda: not alive(pid), 120)
+    wait_until(lambda: not alive(pid))
 
 
 @contextmanager

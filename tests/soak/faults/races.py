@@ -1,7 +1,7 @@
 """Two writers with one expectation, thousands of times: of each round exactly one record may be stored.
 
-`python -m soak.faults.races --rounds 10000 [--cluster]`; on a cluster the stream's leader is killed, or steps down, all the
-while. Each writer sends its record once and believes what it is told; who is told nothing believes nothing.
+`python -m soak.faults.races --rounds 10000 [--cluster]`; on a cluster the stream's leader is killed, or steps down,
+all the while. Each writer sends its record once and believes what it is told; who is told nothing believes nothing.
 """
 
 from __future__ import annotations

@@ -57,7 +57,7 @@ def _notebook(folder: Path, name: str, runs: int, kills: int, seed: int) -> list
     try:
         for last in [*sorted(chance.sample(range(runs), kills)), runs]:
             kernel.stop()
-            assert not (errors := kernel.start().execute(SETUP, 60).errors), errors[0]
+            assert not (errors := kernel.start().execute(SETUP).errors), errors[0]
             for number in range(runs):
                 cell = kernel.begin(f"%%turn billing -o run{number}\nrefund {number}", cellId=f"cell-{number}")
                 if number == last:

@@ -10,6 +10,7 @@ import time
 from contextlib import suppress
 
 import pytest
+from support.deadlines import DEADLINE
 
 import agentbook
 from agentbook import Agent, Failure, InvalidProof, RunFailed, ScriptedModel, Task, ToolCall, tool, workflow
@@ -66,13 +67,13 @@ def test_go_accepts_every_proof_of_random_runs_and_we_accept_the_proofs_that_go_
     key, count, kinds = book.key(), 0, set()
     for seed in range(SEED, SEED + RUNS):
         run = book.start(random_program, seed)
-        while pending := run.pending(30):
+        while pending := run.pending(DEADLINE):
             if pending[0].kind == "approval":
                 (run.approve if seed % 2 else run.deny)(pending[0].subject)
             else:
                 run.answer(pending[0].subject, seed)
         with suppress(RunFailed):
-            run.wait(30)
+            run.wait(DEADLINE)
         proofs = [*map(run.prove, run.calls()), run.prove()]
         files = [proof.save(tmp_path / f"ours-{number}") for number, proof in enumerate(proofs)]
         parsed = [InclusionProof.decode(proof.data) for proof in proofs]
@@ -93,7 +94,7 @@ async def unsafe_steps(run, count):
 
 def test_no_proof_with_any_other_value_of_any_byte_is_accepted(book):
     run = book.start(unsafe_steps, 3)
-    run.wait(30)
+    run.wait(DEADLINE)
     data, key = run.prove(1).data, book.key()
     for at, byte in enumerate(data):
         for other in set(range(256)) - {byte}:
@@ -104,7 +105,7 @@ def test_no_proof_with_any_other_value_of_any_byte_is_accepted(book):
 
 def test_sealing_ten_thousand_records_takes_under_two_seconds_of_cpu(book):
     run = book.start(unsafe_steps, 5000)
-    run.wait(300)
+    run.wait(DEADLINE)
     assert len(run.journal()) >= 10_000
     started = time.process_time()
     run.prove()

@@ -1,7 +1,7 @@
 """The guide's conversation for each library, with a guardrail and a second agent: steered, killed and edited.
 
 The reference is the same script in plain Python, with a plain list and unwrapped tools.
-Run with `make soak NAME=libraries`. CrewAI has an environment of its own: `make soak NAME=libraries`.
+Run with `make soak NAME=libraries`. CrewAI has an environment of its own.
 """
 
 import hashlib
@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import pytest
 from support.agents.program import program
+from support.commands import preloaded
 from support.deadlines import DEADLINE
 from support.documented_code import blocks, text
 from support.processes import environment
@@ -19,7 +20,6 @@ from support.providers.script import Answer, Call
 from support.providers.server import ModelServer
 
 from agentbook.base import system
-from agentbook.crashlab import fork_server
 
 PAGE = "docs/how-to/library-conversations.md"
 ORDER = "Refund order 42."
@@ -420,9 +420,8 @@ def name(request):
         for variable, value in OFFLINE.items():
             patch.setenv(variable, value)
         imports = LIBRARIES[request.param].imports
-        fork_server.preload("agentbook.adapters.any_library.block", "openai.resources", *imports)
-        yield request.param
-        fork_server.preload()
+        with preloaded("agentbook.adapters.any_library.block", "openai.resources", *imports):
+            yield request.param
 
 
 @pytest.fixture

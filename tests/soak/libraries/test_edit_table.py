@@ -1,4 +1,4 @@
-"""The rows of `test_edit_table.py` that need LangChain or LangGraph. Run with `make soak NAME=libraries`."""
+"""The rows of the edit table that need LangChain or LangGraph. Run with `make soak NAME=libraries`."""
 
 import pytest
 from support.edit_rows import AGENT, DEARER, KINDER, MOVED, edit, look, unedited

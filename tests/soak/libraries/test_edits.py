@@ -1,6 +1,6 @@
 """An agent of each library in a real kernel: killed, run again and edited. Each uses its provider's real host name.
 
-Run with `make soak NAME=libraries`. CrewAI has an environment of its own: `make soak NAME=libraries`.
+Run with `make soak NAME=libraries`. CrewAI has an environment of its own.
 """
 
 import json

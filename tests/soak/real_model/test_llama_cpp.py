@@ -62,7 +62,7 @@ def llama_server():
         pytest.MonkeyPatch.context() as patch,
     ):
         try:
-            wait_until(is_ready, 120)
+            wait_until(is_ready)
             patch.setenv("OPENAI_BASE_URL", f"http://127.0.0.1:{port}/v1")
             patch.delenv("OPENAI_API_KEY", raising=False)
             yield

@@ -1,4 +1,4 @@
-"""A script that has a book open through a bad day: ``python -m support.agents.shop NUMBER…`` starts runs and waits for them.
+"""A script that has a book open through a bad day: ``python -m support.agents.shop NUMBER…`` executes runs.
 
 Each run pays four times. All wait within their first payment until the file ``go`` is there, and half of them within
 their second until ``struck`` is: so an outage meets those with a receipt in their hands, and the others anywhere.

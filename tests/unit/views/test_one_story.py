@@ -12,13 +12,14 @@ from itertools import combinations, product
 import pytest
 from support.program_hosts import HOSTS, World
 from support.saga_trees import Fault, lived_through, saga_tree, watched
+from support.tiers import times
 from support.told_stories import Drawing, Told, disagreements, in_timeline
 
 from agentbook.views.timeline.slider import Past
 
 pytestmark = pytest.mark.filterwarnings("ignore::agentbook.base.notices.AgentbookWarning")
 
-STORIES = int(os.environ.get("STORIES") or 60)
+STORIES = int(os.environ.get("STORIES") or times(100))
 
 
 def seeds(number):
@@ -109,11 +110,8 @@ def _wrong_origins(calls, program, ledger):
 
 
 @pytest.mark.rule("one-story")
-@pytest.mark.parametrize("third", [0, 1, 2])
-def test_all_views_tell_what_happened_in_a_saga_with_sub_agents(third):
+def test_all_views_tell_what_happened_in_a_saga_with_sub_agents():
     for seed in seeds(STORIES):
-        if seed % 3 != third:
-            continue
         program = saga_tree(seed)
         _, undisturbed, places = lived_through(program)
         faults = faults_for(seed, places)

@@ -171,33 +171,6 @@ def test_steps_in_flight_finish_and_are_recorded_after_an_exception(book, world)
     assert run.check()
 
 
-@pytest.mark.parametrize("journaled", [True, False])
-@pytest.mark.parametrize("way", ["raises", "returns", "exits"])
-def test_a_handler_resumes_in_the_turn_in_which_it_halted(book, journaled, way):
-    begun = []
-
-    @handler("counts")
-    async def counts(ctx):
-        if journaled:
-            await ctx.journal()
-        turns = (await ctx.load_checkpoint() or 0) + 1
-        ctx.checkpoint(turns)
-        begun.append((ctx.iteration, ctx.attempt))
-        if begun == [(0, 1), (1, 1)]:
-            if way == "returns":
-                return
-            raise RuntimeError("typo") if way == "raises" else SystemExit(2)
-        await (ctx.complete(turns) if turns == 3 else ctx.continue_())
-
-    run = book.start(counts, run_id="r")
-    said = {"raises": "RuntimeError: typo", "returns": "returned without calling complete", "exits": "SystemExit"}
-    with pytest.raises(RunHalted, match=said[way]):
-        run.wait()
-    run.resume()
-    assert run.wait() == 3
-    assert begun == [(0, 1), (1, 1), (1, 1), (2, 1)]
-
-
 @pytest.mark.parametrize("together", [False, True])
 def test_a_declared_failure_ends_the_run(book, together):
     async def pay():

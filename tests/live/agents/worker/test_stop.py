@@ -207,7 +207,7 @@ def test_a_stop_does_not_pass_a_call_that_must_be_resolved(book, kind):
         run.wait()
     with pytest.raises(RunHalted):
         run.stop()
-    run.resolve(run.pending()[0].subject, value="paid by hand")
+    run.resolve(run.pending(DEADLINE)[0].subject, value="paid by hand")
     assert desk.results_read_after(run) == ["paid by hand"]
 
 

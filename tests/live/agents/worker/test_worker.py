@@ -127,7 +127,7 @@ def test_retry_restarts_the_turn_with_new_code_and_repeats_no_unsafe_call(crashe
     run.retry()
     wait_until(lambda: [each for each in run.pending() if each.kind == "approval"])
     assert versions.ran == [100]  # the new call may be the completed one, reworded
-    run.approve(run.pending()[0].subject)
+    run.approve(run.pending(DEADLINE)[0].subject)
     assert run.wait() == "paid"
     assert versions.ran == [100, 999]
     assert {record.attempt for record in run.journal()} == {1, 2}

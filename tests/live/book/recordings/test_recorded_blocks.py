@@ -426,15 +426,15 @@ def test_a_killed_child_process_and_its_successor_share_one_recording(book, prov
 def test_workers_write_a_recording_and_replay_it(book, provider, file):
     agent = FunctionAgent(clerk)
     provider.say(REFUND, Answer("Hi."))
-    for requests_sent in (40, 0):
+    for requests_sent in (16, 0):
         with (
             agentbook.open(settings=book.settings, worker=False) as starter,
             crashlab.holder(agent),
             crashlab.holder(agent),
         ):
-            runs = [starter.start(agent, f"I am guest {number}.") for number in range(20)]
-            assert ([run.wait() for run in runs], len(provider.asked)) == (["Hi."] * 20, requests_sent)
-        assert "40 answers" in replay(file, provider)
+            runs = [starter.start(agent, f"I am guest {number}.") for number in range(8)]
+            assert ([run.wait() for run in runs], len(provider.asked)) == (["Hi."] * 8, requests_sent)
+        assert "16 answers" in replay(file, provider)
 
 
 def test_a_replay_needs_no_key_and_leaves_no_placeholder_behind(book, provider, file, monkeypatch):

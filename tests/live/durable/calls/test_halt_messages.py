@@ -15,6 +15,7 @@ from functools import partial
 
 import pytest
 from support.bank_programs import Bank, asked, charges, checkout, gathered, halted, short_message
+from support.commands import run_agentbook
 from support.deadlines import NEVER
 from support.processes import environment, wait_until
 
@@ -356,7 +357,7 @@ with agentbook.open(settings=agentbook.Settings.from_environment()) as book:
             if ARRANGE != "sorted":
                 print(halt)
                 break
-            run.override("added", run.pending()[0].mismatch.attempted)
+            run.override("added", run.pending(DEADLINE)[0].mismatch.attempted)
 """
 
 
@@ -373,7 +374,8 @@ def test_a_loop_over_a_set_is_told_to_sort_before_it_is_offered_renamed(book, tm
     before_the_crash = python("1", script, name, "list", "dies")
     message = python("2", script, name, "list", "")
     (card,) = book.get("r").chat.asks
-    for text in (message, python("2", "-m", "agentbook", "pending"), f"{card.detail} {card.choices}"):
+    pending = run_agentbook("pending", env=environment(book.settings)).stdout
+    for text in (message, pending, f"{card.detail} {card.choices}"):
         advice, offer, _ = text.partition("renamed")
         assert offer
         assert re.search(r"set's order .* sorted\(", advice), text

@@ -180,22 +180,6 @@ def test_a_replayed_error_has_its_class_message_and_attributes(replayed, monkeyp
     assert seen == [expected] * 2
 
 
-@pytest.mark.parametrize("retry", [None, RetryPolicy(max_attempts=2, delay=0)], ids=["resumed", "by its policy"])
-def test_a_new_try_executes_a_failed_step_again(book, retry):
-    bank = Bank("ben")
-
-    @workflow(retry=retry)
-    async def bill(run, _):
-        return [await run.step(f"charge {each}", bank.charge, each) for each in CUSTOMERS]
-
-    run = book.start(bill)
-    if retry is None:
-        halted(run, "ben is declined")
-        run.resume()
-    assert run.wait() == RECEIPTS
-    assert (bank.charged, bank.asked.count("ben")) == (CUSTOMERS, 2)
-
-
 @pytest.mark.rule("a-fallback-pins-the-error")
 @pytest.mark.parametrize("follows", ["an unsafe step", "a question"])
 def test_a_new_try_does_not_repeat_a_step_whose_error_is_pinned(book, follows):

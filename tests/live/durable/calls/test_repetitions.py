@@ -150,7 +150,7 @@ def test_the_steps_after_an_agent_run_once_its_unknown_call_is_resolved(book, ou
     run = book.start(ticket)
     with pytest.raises(RunHalted):
         run.wait()
-    (halt,) = run.pending()
+    (halt,) = run.pending(DEADLINE)
     assert (halt.name, mails) == ("refund", [])
     run.resolve(halt.subject, **outcome)
     run.wait()
@@ -190,7 +190,7 @@ def test_an_effect_key_keeps_a_fallback_from_repeating_a_resolved_call(book):
     run = book.start(falls_back)
     with pytest.raises(RunHalted):
         run.wait()
-    run.resolve(run.pending()[0].subject, value="Receipt 7")
+    run.resolve(run.pending(DEADLINE)[0].subject, value="Receipt 7")
     assert (run.wait(), bank.refunds) == ("Receipt 7", [1])
 
 
@@ -515,7 +515,7 @@ def test_retry_is_refused_until_the_unknown_call_of_the_turn_is_resolved(book):
         run.wait()
     with pytest.raises(RunHalted, match="cannot retry") as refused:
         run.retry()
-    assert [call.subject for call in run.pending()[0].unknown] == [refused.value.halt.subject]
+    assert [call.subject for call in run.pending(DEADLINE)[0].unknown] == [refused.value.halt.subject]
     run.resolve(refused.value.halt.subject, did_not_happen=True)
     assert run.status == "halted"
     run.retry()
@@ -562,6 +562,8 @@ def test_a_step_halts_until_the_tool_call_that_it_might_repeat_is_resolved(book,
     run = book.start(by_hand if same == "handler" else falls_back)
     wait_until(lambda: run.pending() or run.info.ended)
     assert bank.refunds == [1]
-    run.resolve(run.pending()[0].subject, **({"value": "refunded"} if took_effect else {"did_not_happen": True}))
+    run.resolve(
+        run.pending(DEADLINE)[0].subject, **({"value": "refunded"} if took_effect else {"did_not_happen": True})
+    )
     assert (run.wait(), bank.refunds) == ("refunded", [1, 1]), "without an effect key, the step is other work"
     assert run.check(), run.check()

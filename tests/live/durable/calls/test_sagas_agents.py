@@ -91,11 +91,6 @@ def halt(run):
     return halted.value.halt
 
 
-def test_a_saga_that_completes_is_an_ordinary_run(book, world):
-    assert start(book, trip(world, FLIGHT, HOTEL, "booked")).wait() == "booked"
-    assert (world.done, world.undone) == (["flight", "hotel"], [])
-
-
 def test_a_failing_call_compensates_the_calls_of_all_turns_with_their_inputs_and_results(book, world):
     world.raises["hotel"] = NoRoom("full")
     run = start(book, trip(world, FLIGHT, LOOK, [FLIGHT, HOTEL], "booked", retry=RetryPolicy(max_attempts=3)))

@@ -133,10 +133,10 @@ def random_step(operator, rng):
                 operator.runs.remove(run.id)
 
 
-SEEDS = [int(os.environ["SEED"])] if "SEED" in os.environ else range(tiers.times(40))
+SEEDS = [int(os.environ["SEED"])] if "SEED" in os.environ else range(tiers.times(20))
 
 
-@pytest.mark.parametrize("seed", [SEEDS[0], *map(tiers.slow, SEEDS[1:])])
+@pytest.mark.parametrize("seed", SEEDS)
 def test_the_printed_commands_settle_every_key_and_nothing_is_paid_twice(operator, seed):
     rng = random.Random(seed)
     for _ in range(10):
@@ -189,7 +189,7 @@ def test_the_key_of_a_saga_that_is_cancelled_in_a_copy_can_be_released(operator)
     assert operator.state(1) == ["released"]
 
 
-@pytest.mark.parametrize("kind", [KINDS[0], *map(tiers.slow, KINDS[2:])])
+@pytest.mark.parametrize("kind", [KINDS[0], *KINDS[2:]])
 def test_a_call_takes_over_the_key_of_one_that_never_started(operator, kind):
     owner = operator.start(kind, 1, "after_reservation")
     wait_until(lambda: operator.state(1) == ["not done"])

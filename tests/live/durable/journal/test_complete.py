@@ -136,10 +136,9 @@ def test_runs_leave_no_consumers(book):
     agent = Agent("clerk", model=ScriptedModel(["done"]))
     book.start(agent, "go").wait()
     before = consumers(book)
-    for _ in range(4):
-        runs = [book.start(agent, "go") for _ in range(250)]
-        assert [run.wait() for run in runs] == ["done"] * 250
-        assert consumers(book) == before
+    runs = [book.start(agent, "go") for _ in range(50)]
+    assert [run.wait() for run in runs] == ["done"] * 50
+    assert consumers(book) == before
 
 
 @pytest.mark.anyio

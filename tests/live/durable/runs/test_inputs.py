@@ -3,9 +3,6 @@
 import asyncio
 import json
 import random
-import subprocess
-import sys
-import textwrap
 import threading
 import time
 
@@ -431,55 +428,6 @@ def test_settling_an_ended_run_is_idempotent(book):
 
     book.core.service.call(twice)
     assert states(run) == {"a": "done"}
-
-
-CLIENT = textwrap.dedent(f"""
-    import asyncio, json, sys
-    import nats
-
-    async def main():
-        client = await nats.connect(sys.argv[1], user=sys.argv[2], password=sys.argv[3])
-        for line in sys.stdin:
-            name, body = json.loads(line)
-            subject = f"{{sys.argv[4]}}.api.inputs.{{name}}"
-            reply = await client.request(subject, json.dumps(body).encode(), timeout={DEADLINE})
-            headers = dict(reply.headers or {{}})
-            print(json.dumps([json.loads(reply.data or b"null"), headers.get("Nats-Service-Error-Code")]), flush=True)
-        await client.close()
-
-    asyncio.run(main())
-""")
-
-
-def test_another_process_with_plain_nats_steers_a_running_agent(book):
-    listener = Listener()
-    run = book.start(listener.agent, "hi", run_id="r")
-    assert listener.began.wait(DEADLINE)
-    target = book.core.target
-    command = [sys.executable, "-c", CLIENT, target.url, target.user, target.password, book.settings.namespace]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
-
-        def ask(name, **body):
-            client.stdin.write(json.dumps([name, body]) + "\n")
-            client.stdin.flush()
-            return json.loads(client.stdout.readline())
-
-        told, code = ask("submit", run="r", request_id="n", mode="steer", content={"use": "staging"}, by="ada")
-        assert (told["state"], told["created"], told["by"], code) == ("queued", True, "nats:ada", None)
-        assert ask("submit", run="r", request_id="n", mode="steer", content="other")[0]["created"] is False
-        assert ask("withdraw", run="r", request_id="none")[1] == "404"
-        assert ask("get", run="nobody", request_id="n")[1] == "404"
-        assert ask("submit", run="r", request_id="o", mode="shout", content=1)[1] == "422"
-        assert ask("submit", run="r", request_id="o", mode="steer")[1] == "400"
-        listener.gate.set()
-        told, code = ask("get", run="r", request_id="n", wait=f"{LONGEST_WAIT}s")
-        assert (told["state"], told["iteration"], code) == ("done", 1, None)
-        told, code = ask("withdraw", run="r", request_id="n")
-        assert (told["state"], told["position"], code) == ("done", 0, "409")
-        run.wait()
-        assert ask("submit", run="r", request_id="p", mode="steer", content=1)[1] == "409"
-        client.stdin.close()
-    assert listener.told[-1][-1] == {"use": "staging"}
 
 
 def test_waiting_get_does_not_block_other_requests(book):

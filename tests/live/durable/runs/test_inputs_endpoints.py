@@ -156,38 +156,37 @@ def test_get_returns_the_current_state_on_timeout(client, wait, monkeypatch):
     assert time.monotonic() - begun >= 0.2
 
 
-@pytest.mark.parametrize(
-    ("name", "body", "code"),
-    [
-        ("submit", {"content": 1}, "400"),
-        ("submit", {"mode": "steer"}, "400"),
-        ("submit", {"mode": "steer", "content": 1, "run": None}, "400"),
-        ("submit", {"mode": "steer", "content": 1, "run": 7}, "400"),
-        ("submit", {"mode": "steer", "content": 1, "by": ["x"]}, "400"),
-        ("submit", {"mode": "steer", "content": 1, "run": "nobody"}, "404"),
-        ("submit", {"mode": "steer", "content": 1, "run": "*"}, "404"),
-        ("submit", {"mode": "steer", "content": 1, "run": "a b"}, "404"),
-        ("submit", {"mode": "steer", "content": 1, "run": "\ud800"}, "404"),
-        ("submit", {"mode": "steer", "content": 1, "step": "nowhere"}, "404"),
-        ("submit", {"mode": "answer", "content": 1}, "422"),
-        ("submit", {"mode": "shout", "content": 1}, "422"),
-        ("submit", {"mode": "steer", "content": 1, "request_id": ""}, "422"),
-        ("submit", {"mode": "steer", "content": 1, "request_id": "\ud800"}, "422"),
-        ("submit", {"mode": "steer", "content": 1, "by": "\ud800"}, "422"),
-        ("submit", {"mode": "steer", "content": 1, "by": "x" * 300}, "422"),
-        ("get", {"request_id": "none"}, "404"),
-        ("get", {"run": "*"}, "404"),
-        ("get", {"wait": "soon"}, "400"),
-        ("get", {"wait": -1}, "400"),
-        ("withdraw", {"request_id": "none"}, "404"),
-        ("submit", {"request_id": "answer:q", "mode": "steer", "content": 1}, "422"),
-    ],
-)
-def test_invalid_request_gets_an_error_code_and_writes_nothing(client, run, name, body, code):
-    client.ask("submit", mode="steer", content="x") if "wait" in body else None
-    before = run.inputs()
-    assert client.ask(name, **body) == (None, code)
-    assert len(run.inputs()) == len(before)
+INVALID_REQUESTS = [
+    ("submit", {"content": 1}, "400"),
+    ("submit", {"mode": "steer"}, "400"),
+    ("submit", {"mode": "steer", "content": 1, "run": None}, "400"),
+    ("submit", {"mode": "steer", "content": 1, "run": 7}, "400"),
+    ("submit", {"mode": "steer", "content": 1, "by": ["x"]}, "400"),
+    ("submit", {"mode": "steer", "content": 1, "run": "nobody"}, "404"),
+    ("submit", {"mode": "steer", "content": 1, "run": "*"}, "404"),
+    ("submit", {"mode": "steer", "content": 1, "run": "a b"}, "404"),
+    ("submit", {"mode": "steer", "content": 1, "run": "\ud800"}, "404"),
+    ("submit", {"mode": "steer", "content": 1, "step": "nowhere"}, "404"),
+    ("submit", {"mode": "answer", "content": 1}, "422"),
+    ("submit", {"mode": "shout", "content": 1}, "422"),
+    ("submit", {"mode": "steer", "content": 1, "request_id": ""}, "422"),
+    ("submit", {"mode": "steer", "content": 1, "request_id": "\ud800"}, "422"),
+    ("submit", {"mode": "steer", "content": 1, "by": "\ud800"}, "422"),
+    ("submit", {"mode": "steer", "content": 1, "by": "x" * 300}, "422"),
+    ("get", {"request_id": "none"}, "404"),
+    ("get", {"run": "*"}, "404"),
+    ("get", {"request_id": "queued", "wait": "soon"}, "400"),
+    ("get", {"request_id": "queued", "wait": -1}, "400"),
+    ("withdraw", {"request_id": "none"}, "404"),
+    ("submit", {"request_id": "answer:q", "mode": "steer", "content": 1}, "422"),
+]
+
+
+def test_invalid_request_gets_an_error_code_and_writes_nothing(client, run):
+    client.ask("submit", request_id="queued", mode="steer", content="x")
+    for name, body, code in INVALID_REQUESTS:
+        assert client.ask(name, **body) == (None, code), (name, body)
+    assert len(run.inputs()) == 1
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", "7", "[" * 100_000, '{"run": NaN', "\udcff"])

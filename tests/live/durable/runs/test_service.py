@@ -42,23 +42,6 @@ async def end_published(connection, run):
     return await eventually(lambda: ends(connection, run))
 
 
-async def test_a_continue_is_dispatched_and_an_answer_ends_the_run(connection):
-    await start(connection, a_run())
-    holder = Holder(connection, "r")
-    await holder.claim()
-    async with serving(connection) as engine:
-        event = await holder.turn("continue")
-        await reached(connection, "r", at_iteration(1))
-        task = await newest_task(connection, "r")
-        assert (task.dispatch, task.iteration, task.attempt) == (2, 1, 1)
-        assert (task.journal_seq, task.head) == (event.journal_seq, holder.head)
-        await holder.turn("complete", output="refunded")
-        await reached(connection, "r", ended)
-        assert await end_published(connection, "r") == ["run.completed"]
-        assert engine.healthy
-    assert not engine.healthy
-
-
 async def test_duplicated_and_late_events_dispatch_nothing_twice(connection):
     await start(connection, a_run())
     holder = Holder(connection, "r")

@@ -137,7 +137,7 @@ def faults(end, halts, world):
 
 
 @pytest.mark.rule("changed-code-halts")
-@pytest.mark.parametrize("quarter", [0, 1, 2, 3])
+@pytest.mark.parametrize("quarter", range(4))
 @pytest.mark.parametrize("host", HOSTS)
 @pytest.mark.sampled
 def test_no_order_is_paid_twice_and_every_halt_has_a_cause(host, quarter):

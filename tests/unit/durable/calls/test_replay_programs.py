@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from support.made_up_programs import a_program, perform
-from support.tiers import slow, times
+from support.tiers import times
 
 from agentbook.agents.worker.user_code import UserCode
 from agentbook.base.errors import AgentbookError, Paused, Signal
@@ -246,9 +246,7 @@ def loop():
 
 
 @pytest.mark.filterwarnings("ignore:step")
-@pytest.mark.parametrize(
-    "has", [("failures", "races", "equal"), *map(slow, [(), ("failures",), ("races",), ("equal",)])]
-)
+@pytest.mark.parametrize("has", [("failures", "races", "equal"), (), ("failures",), ("races",), ("equal",)])
 def test_a_program_killed_at_any_record_repeats_nothing_and_replays_the_same_results(loop, has):
     async def all_kills(seed):
         program, alive = a_program(random.Random(seed), *has), World()

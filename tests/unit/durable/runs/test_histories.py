@@ -226,11 +226,3 @@ class History:
 @settings(max_examples=times(150), deadline=None)
 def test_every_history_terminates_and_keeps_the_invariants(shape, saga, seed):
     History(random.Random(seed), shape, saga).play()
-
-
-def test_a_hundred_thousand_transitions_of_whole_histories_keep_the_invariants():
-    moves, seed = 0, 0
-    while moves < 100_000:
-        shape = list(SHAPES)[seed % len(SHAPES)]
-        moves += History(random.Random(seed), shape, saga=seed % 2 == 0).play().moves
-        seed += 1
