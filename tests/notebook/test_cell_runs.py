@@ -65,6 +65,18 @@ def test_cell_resumes_after_kernel_is_killed_in_a_step(kernel, ledger, setup_cel
     assert kernel.value("bool(book.get('order').check())") == "True"
 
 
+def test_finished_steps_replay_after_kernel_is_killed_between_steps(kernel, ledger, setup_cell):
+    before = ledger.starts()
+    kernel.stop()
+    kernel.start()
+    set_up(kernel, setup_cell)
+    added = "async with book.run('order') as run:\n    more = await run.step('more', pay_once, 'more')\n"
+    cell = kernel.execute("seen = await cell(gate='gate')\n" + added + "[*seen, more]")
+    assert cell.result["text/plain"] == "['held', 'paid', 'gate', 'paid']"
+    assert (ledger.starts() - before).total() == 1, "only the step that was added ran"
+    assert "↺ from the journal" in kernel.value("book.get('order').timeline")
+
+
 WAYS = {
     "plain": "await run.step('wait', wait_for, gate)",
     "in-a-task": "(await asyncio.gather(run.step('wait', wait_for, gate)))[0]",

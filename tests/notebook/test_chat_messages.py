@@ -239,6 +239,18 @@ def draft_text(kernel, comm):
     return shown
 
 
+def test_a_call_is_approved_or_denied_in_the_chat(talk):
+    denied = {"type": "deny", "text": "too much"}
+    for run, answer, said in (("approved", {"type": "approve"}, "charged"), ("denied", denied, "too much")):
+        comm = start(talk, "payer", run)
+        (asked,) = until_chat(talk, comm, lambda now: now["asks"])["asks"]
+        assert (asked["kind"], asked["title"]) == ("approval", "May charge(cents=5) run?")
+        assert ask(talk, comm, subject=asked["subject"], **answer)["type"] == "done"
+        ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
+        assert said in texts(ended)[-1]
+        assert ended["asks"] == []
+
+
 @pytest.mark.parametrize(
     ("answer", "said"),
     [

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
+from support.widget_requests import answers, chat
 
 AGENTS = """
 from agentbook import ModelError
@@ -78,6 +79,23 @@ def test_front_ends_without_stable_ids_send_once_too(kernel, cell):
         kernel.execute("%followup code", cellId=f"vscode-notebook-cell:/n.ipynb#W{number}")
         kernel.execute("%followup classic")
     assert heard(kernel) == "hi+code+classic+code"
+
+
+def test_queued_cells_each_get_their_own_answer_live(kernel, cell):
+    first = cell(0, "%%turn talker -o run\ngate-page")
+    kernel.until(lambda: "hold" in str(chat(kernel, first.chat, "running")["entries"]))
+    steer = cell(1, "%steer briefly")
+    second = cell(2, "%followup two")
+    third = cell(3, "%%followup\nthree")
+    assert "not read yet" in steer.card
+    kernel.open_gate("gate-page")
+    kernel.until(lambda: "+three" in str(kernel.told(third.chat)))
+    shown = [chat(kernel, executed.chat, "completed") for executed in (first, steer, second, third)]
+    expected = [["gate-page+briefly"], [], ["gate-page+briefly+two"], ["gate-page+briefly+two+three"]]
+    assert [answers(exchange) for exchange in shown] == expected
+    assert [exchange["box"].get("mode") for exchange in shown] == [None, None, None, "follow_up"]
+    assert "three" not in str(kernel.told(second.chat))
+    kernel.until(lambda: "read at turn 2" in steer.card)
 
 
 @pytest.mark.parametrize("name", ["", "run"])

@@ -339,6 +339,23 @@ async def test_an_agent_in_a_tool_is_part_of_that_step_unless_the_tool_is_none(b
     assert any(getattr(each, "name", "") == "pay-1.1/shop/pay-1.1" for each in book.get("order").journal()) != durable
 
 
+@pytest.mark.parametrize("replay_waits", [False, True])
+async def test_in_a_workflow_approvals_wait_without_a_worker(new_book, replay_waits):
+    book, shop = new_book(replay_waits=replay_waits), Shop("pay pay", tool={"requires_approval": True})
+
+    @workflow()
+    async def refund(run, prompt):
+        return await shop.run(prompt, Durable())
+
+    run = book.start(refund, "go")
+    first, second = sorted(await pending(book, 2), key=lambda each: each.subject)
+    assert (run.status, first.kind, first.prompt) == ("waiting", "approval", "May pay(cents=5) run?")
+    run.approve("pay-1.1")
+    run.deny(second.subject, by="Ann", reason="once will do")
+    assert await run == "go, paid, Ann denied it: once will do"
+    assert (shop.asked, shop.paid) == ([0, 1], [5])
+
+
 async def test_a_workflow_whose_prompt_differs_in_a_replay_halts_and_does_not_pay_again(new_book):
     book, shop, prompts = new_book(replay_waits=True, catch_up_timeout=2), Shop("pay"), iter("abcd")
 

@@ -10,7 +10,7 @@ from support.code_timeouts import LIMIT, calling_executions, expire_timeouts
 from support.deadlines import DEADLINE
 from support.processes import wait_until
 
-from agentbook import Agent, Failure, ScriptedModel, ToolCall, tool, workflow
+from agentbook import Agent, Failure, ScriptedModel, ToolCall, handler, tool, workflow
 from agentbook.base.errors import OutcomeUnknown, ResumeHalt, RunFailed, RunHalted
 from agentbook.book.run import as_loaded
 
@@ -73,6 +73,22 @@ def test_an_agent_resumes_in_the_next_process(new_book):
     first.close()
     assert new_book().start(calling(payer(paid)), run_id="r").wait() == "paid"
     assert paid == [1]
+
+
+@pytest.mark.parametrize("replayed", [False, True])
+def test_a_handler_waits_for_the_approval_that_its_agent_asks_for(new_book, replayed):
+    paid, book = [], new_book(replay_waits=replayed)
+
+    @handler("order")
+    async def order(ctx):
+        run = await ctx.workflow()
+        slow = run.step("beside", asyncio.sleep, 0.7, replay="safe")
+        await ctx.complete(await asyncio.gather(run.agent("pay", payer(paid, approve=True), "go"), slow))
+
+    run = book.start(order, run_id="r")
+    approve(book)
+    assert (run.wait(), paid) == (["paid", None], [1])
+    assert [record.kind for record in book.get(CHILD).journal()].count("pause") == 1
 
 
 async def unknown():

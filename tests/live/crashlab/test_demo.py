@@ -83,6 +83,12 @@ def test_guarantees_hold_wherever_the_process_is_killed(tmp_path, failpoint):
     assert_fits_one_screen(said)
 
 
+def test_failpoint_accepts_an_iteration_and_a_tool(tmp_path):
+    code, said = demo(tmp_path, "--crash", "after_result@2:notify")
+    assert code == 0, said
+    assert "killed in mid-run: inside turn 3" in said
+
+
 def test_without_a_crash_the_refund_is_certain(tmp_path):
     code, said = demo(tmp_path, "--no-crash")
     assert code == 0, said

@@ -295,6 +295,27 @@ def _theirs(instructions="Be brief.", temperature=0):
     return pydantic_ai.Agent(TestModel(), name="clerk", instructions=instructions, model_settings=settings)
 
 
+@pytest.mark.parametrize(
+    ("make", "change", "changed"),
+    [
+        (_ours, {"instructions": "Be kind."}, "instructions"),
+        (_ours, {"reply": "No."}, "model"),
+        (_ours, {"description": "Find it."}, "tool look"),
+        (_theirs, {"instructions": "Be kind."}, "instructions"),
+        (_theirs, {"temperature": 1}, "settings"),
+    ],
+)
+def test_a_changed_agent_gets_a_try_unless_the_old_rows_are_kept(book, make, change, changed):
+    old = book.map(make(), ["a"], name="v1")
+    assert book.map(make(), ["a"], name="v1").equals(old)
+    kept = book.map(make(**change), ["b", "a"], name="v1", keep_old=True)
+    assert kept["changed"].fillna("").tolist() == ["", changed]
+    assert kept["run"][1] == old["run"][0]
+    new = book.map(make(**change), ["b", "a"], name="v1")
+    assert new["run"].tolist() == [kept["run"][0], f"{old['run'][0]}--try2"]
+    assert new["status"].tolist() == ["completed", "completed"]
+
+
 def test_a_prompt_in_a_global_is_part_of_the_agent(book, monkeypatch):
     book.map(prompted, ["a"], name="v1")
     monkeypatch.setitem(globals(), "PROMPT", "Be kind.")

@@ -60,6 +60,23 @@ def undone(trip):
 ORDER = ["bike", "seat", "flight", "hotel", "car"]
 
 
+def test_a_failure_at_the_root_compensates_completed_sub_agents_in_reverse_order(book, trip):
+    trip.broken = {"dinner"}
+    run = book.start(tree(trip), "go", run_id="r", saga=True)
+    with pytest.raises(SagaAborted) as aborted:
+        run.wait()
+    assert undone(trip) == ORDER
+    assert len(trip.did) == 6
+    keys = [f"{call.removesuffix('.undo')}" for _, _, call in trip.undid]
+    assert [run.calls().find(name.removesuffix(" book")).key for name in aborted.value.compensated] == keys
+    assert aborted.value.compensated[:2] == ("2.1/3.1 book", "2.1/2.1/2.1 book")
+    assert all(result == f"{what} booked" for what, result, _ in trip.undid)
+    children = ["r~agent~1~1", "r~agent~1~1~agent~1~1"]
+    assert [book.get(each).status for each in children] == ["aborted"] * 2
+    assert run.status == "aborted"
+    assert run.check()
+
+
 def test_a_failure_deep_in_the_tree_rolls_back_its_own_run_before_its_ancestors(book, trip):
     trip.broken = {"seat"}
     run = book.start(tree(trip), "go", run_id="r", saga=True)
