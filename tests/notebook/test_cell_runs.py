@@ -35,7 +35,7 @@ def set_up(kernel, setup_cell):
     assert not cell.errors, cell.errors[0]
 
 
-def test_cell_resumes_after_kernel_is_killed_in_a_step(kernel, ledger, setup_cell):
+def test_cell_resumes_after_kernel_is_killed_in_a_step_and_between_steps(kernel, ledger, setup_cell):
     set_up(kernel, setup_cell)
     kernel.open_gate("look")
     kernel.begin("await cell(gate='gate')")
@@ -64,8 +64,6 @@ def test_cell_resumes_after_kernel_is_killed_in_a_step(kernel, ledger, setup_cel
     assert (ledger.count("hold"), ledger.count("pay"), ledger.count("wait")) == (1, 1, 2)
     assert kernel.value("bool(book.get('order').check())") == "True"
 
-
-def test_finished_steps_replay_after_kernel_is_killed_between_steps(kernel, ledger, setup_cell):
     before = ledger.starts()
     kernel.stop()
     kernel.start()

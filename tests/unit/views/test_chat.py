@@ -140,6 +140,14 @@ def test_input_shows_its_sender_and_the_call_that_read_it() -> None:
     assert build([story.records[0], record], FACTS).entries[1].who == "a mail"
 
 
+def test_a_steer_that_is_placed_after_the_request_is_read_at_the_next_turn() -> None:
+    story = Story()
+    story.claim("kernel 1", "aaaa")
+    spoken(story, 0, "Yes.")
+    story.placed(1, "steer", "be brief")
+    assert "steer, read at turn 2" in [entry.note for entry in build(story.records, FACTS).entries]
+
+
 def test_a_question_and_its_answer_and_an_approval() -> None:
     story = Story()
     story.claim("kernel 1", "aaaa")

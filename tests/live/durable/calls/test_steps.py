@@ -14,6 +14,7 @@ import pytest
 from support.compose_runs import Dies, Runs, cancelled, dies_at, outcome, same
 from support.deadlines import DEADLINE, NEVER
 
+from agentbook import Agent, ScriptedModel
 from agentbook.base.errors import (
     CancelSignal,
     ConfigError,
@@ -699,11 +700,10 @@ async def test_waits_and_unsafe_steps_are_rejected_inside_a_step(runs, replay):
             lambda: run.step("inner", runs.does("inner")),
             lambda: run.sleep("s", 1),
             lambda: run.ask("q", "?"),
-            lambda: run.parallel(),
+            lambda: run.agent("clerk", Agent("clerk", model=ScriptedModel(["Done."])), "Hi."),
         ]
     ):
-        if number < 3:
-            await run.step(f"outer {number}", inside, what, number, replay=replay)
+        await run.step(f"outer {number}", inside, what, number, replay=replay)
     reads = await run.step("reads", lambda: run.step("inner", runs.does("inner"), replay="safe"), replay=replay)
     assert reads == "inner"
     with pytest.raises(ConfigError, match="wait for itself"):
