@@ -32,7 +32,7 @@ from support.agents import billing
 from support.deadlines import DEADLINE
 from support.gateways import Gateway
 from support.prerequisites import require_node
-from support.processes import wait_until
+from support.processes import shut_down, wait_until
 from support.side_by_side import beginning, cell
 from support.tiers import EXHAUSTIVE
 
@@ -272,8 +272,7 @@ def test_the_javascript_worker_goes_on_where_a_python_worker_stopped(place, fail
             python.wake()
             if not committed(before, turn):
                 order.ledger.await_log(python.pid, "fenced: ")
-            python.process.stdin.close()
-            assert python.wait(DEADLINE) == 0
+            assert shut_down(python) == 0
             assert order.run.journal() == taken_over
         gate.released.set()
         order.ends_as_in_python(before, failpoint, turn, woken=kind == "stall")

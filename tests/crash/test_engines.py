@@ -13,7 +13,7 @@ import pytest
 from support.agents import fleet
 from support.deadlines import DEADLINE
 from support.fleet_runs import Standing, at_rest, events, standing, start
-from support.processes import wait_until
+from support.processes import shut_down, wait_until
 from support.side_by_side import beginning, cell
 
 from agentbook.durable.journal.records import Claim
@@ -114,6 +114,5 @@ def test_an_engine_that_stalled_at_an_effect_and_wakes_repeats_nothing(place, na
         victim.wake()
         run.wait(DEADLINE)
         # It ends only after what it had in hand.
-        victim.process.stdin.close()
-        assert victim.wait(DEADLINE) == 0
+        assert shut_down(victim) == 0
         assert_nothing_twice(reader, run, name, ledger)

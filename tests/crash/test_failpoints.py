@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 from support.agents import fleet, stormy
 from support.deadlines import DEADLINE
-from support.processes import wait_until
+from support.processes import shut_down, wait_until
 from support.side_by_side import beginning, cell
 
 from agentbook import SagaAborted
@@ -156,8 +156,7 @@ def test_what_stands_around_waits_is_left_once_though_a_worker_stops_before_with
 
         if kind == "stall":
             victim.wake()
-            victim.process.stdin.close()
-            assert victim.wait(DEADLINE) == 0
+            assert shut_down(victim) == 0
         # Whoever wakes up with what its last step returned learns only at its next call that another has the run.
         unaware = kind == "stall" and written[-1] == "step.value"
         lines = ledger.read_text().splitlines()
@@ -181,8 +180,7 @@ def test_a_holder_that_wakes_up_in_an_ended_run_leaves_its_code_unless_nobody_el
         wait_until(lambda: run.status == ended)
         victim.wake()
         wait_until(lambda: "release r" in ledger.read_text())
-        victim.process.stdin.close()
-        assert victim.wait(DEADLINE) == 0
+        assert shut_down(victim) == 0
         assert ledger.read_text().splitlines() == ["doze r", *["do r/sell"] * (ended == "completed"), "release r"]
 
 

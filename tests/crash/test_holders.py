@@ -10,7 +10,7 @@ from support.agents.ledger import Ledger
 from support.bank_programs import short_message
 from support.deadlines import DEADLINE, NEVER
 from support.fleet_runs import attacher
-from support.processes import wait_until
+from support.processes import shut_down, wait_until
 
 from agentbook import crashlab
 from agentbook.base import system
@@ -89,8 +89,7 @@ def test_a_stalled_holder_is_viewed_and_force_fences_it_and_it_wakes_to_nothing(
     open_gate(ledger)
     holding.wake()
     ledger.await_log(holding.pid, "fenced: ")
-    holding.process.stdin.close()
-    assert holding.wait(DEADLINE) == 0
+    assert shut_down(holding) == 0
     assert run.journal() == records
     assert ledger.entries() == starts
     assert run.status == "completed"

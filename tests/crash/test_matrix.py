@@ -27,7 +27,7 @@ from crash.cells import (
 )
 from support.agents import billing, trip
 from support.deadlines import DEADLINE
-from support.processes import wait_until
+from support.processes import shut_down, wait_until
 from support.side_by_side import Place, beginning, cell
 
 from agentbook import RunHalted, crashlab
@@ -202,8 +202,7 @@ def wakes_to_nothing(order, child, before, failpoint, turn):
     child.wake()
     if failpoint != "after_commit":  # there, its save fails before it tries another record
         order.ledger.await_log(child.pid, "fenced: ")
-    child.process.stdin.close()
-    assert child.wait(DEADLINE) == 0
+    assert shut_down(child) == 0
 
     woken = order.look()
     assert woken.by(child.pid) == before.by(child.pid)
@@ -233,8 +232,7 @@ def test_a_run_whose_holder_stopped_while_completing_it_ends_once(place, failpoi
             wait_until(lambda: not book.core.service.call(book.core.connection.count, TASKS, ">"))
         if kind == "stall":
             child.wake()
-            child.process.stdin.close()
-            assert child.wait(DEADLINE) == 0
+            assert shut_down(child) == 0
 
     after = order.look()
     assert after.records == before.records
@@ -264,7 +262,6 @@ def test_a_run_whose_starter_stopped_before_its_first_dispatch_is_finished_by_at
             if kind == "stall":
                 written = order.look().records
                 child.wake()
-                child.process.stdin.close()
-                assert child.wait(DEADLINE) == 0
+                assert shut_down(child) == 0
                 assert order.look().records == written
     assert_counts(order.ledger, "before_claim", 0, woken=True)

@@ -13,7 +13,7 @@ from support.agents import billing, fleet, held
 from support.agents.ledger import Ledger
 from support.deadlines import DEADLINE, NEVER
 from support.fleet_runs import at_rest, attacher, claims, events, standing, start
-from support.processes import wait_until
+from support.processes import shut_down, wait_until
 
 from agentbook import crashlab
 from agentbook.book.run import snapshot_of
@@ -217,8 +217,7 @@ def test_nothing_of_a_purged_run_comes_back_by_a_holder_that_stood_still(new_boo
         assert purged == [1, 0, 0], "more than the tombstone is left"
         ledger.path.with_name(held.GATE).touch()
         child.wake()
-        child.process.stdin.close()
-        assert child.wait(DEADLINE) == 0
+        assert shut_down(child) == 0
         assert left() == purged
         assert book.get("r").status == "purged"
     assert ledger.count("after") == 0

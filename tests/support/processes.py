@@ -65,6 +65,16 @@ def suspend(pid: int) -> None:
     wait_until(is_stopped)
 
 
+def shut_down(holder) -> int:
+    """Let a started `crashlab.holder` close its book, however long that takes, and return its exit code.
+
+    It ends when its pipe has a byte or is closed. But a closed pipe makes it an orphan, which is killed within seconds.
+    """
+    holder.process.stdin.write(b"\n")
+    holder.process.stdin.flush()
+    return holder.wait(DEADLINE)
+
+
 @contextmanager
 def python(code: str, *arguments: str, **more):
     """A child that runs `code`; killed at the end if it is still there."""
