@@ -19,6 +19,7 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}
+      - uses: mamba-org/setup-micromamba@v2  # for Colab's version of Python
       - run: .ci/run
         env:
           SAMPLE_SEED: ${{ github.run_number }}  # three nights run every case of the sampled matrices

@@ -48,7 +48,7 @@ chaos: setup ## Kill and stall workers and servers at random. Options: MINUTES, 
 
 ROUNDS ?= 10000
 KEYS ?= 500
-races: setup ## Race for ROUNDS sequence numbers and KEYS effect keys. Options: SEED, CLUSTER=1.
+races: setup ## Race for ROUNDS sequence numbers and KEYS effect keys. Options: CLUSTER=1, and SEED for the keys.
 	$(MODULE) soak.faults.races --rounds $(ROUNDS) $(CLUSTERED)
 	$(MODULE) soak.faults.effect_keys --keys $(KEYS) $(SEEDED) $(CLUSTERED) $(ARGS)
 

@@ -57,7 +57,7 @@ def test_read_only_folder(mounted):
 
 
 @pytest.mark.posix
-@pytest.mark.skipif(system.is_root(), reason="root may write anywhere")
+@pytest.mark.skipif(system.is_root(), reason="the superuser may write anywhere")
 def test_folder_without_permission(tmp_path):
     tmp_path.chmod(0o500)
     assert "read-only" in refused(tmp_path / "book")
