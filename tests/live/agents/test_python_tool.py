@@ -75,8 +75,8 @@ def test_definitions_and_the_changes_before_an_error_are_kept(new_book, between)
 
 def test_what_cannot_be_stored_stays_in_the_kernel_and_is_named_after_a_restart(new_book):
     agent = coder(
-        "open('tools.py', 'w').write('x = 1')\nimport os, tools\nrows = n = iter(i for i in [1, 2])",
-        "big = bytes(300 * 2**20); open('big.db', 'w').truncate(300 * 2**20); os.remove('tools.py')",
+        "open('shapes.py', 'w').write('x = 1')\nimport os, shapes\nrows = n = iter(i for i in [1, 2])",
+        "big = bytes(300 * 2**20); open('big.db', 'w').truncate(300 * 2**20); os.remove('shapes.py')",
         "next(n), len(big) == os.path.getsize('big.db')",
         "exit()",
         CRASH,
@@ -87,7 +87,7 @@ def test_what_cannot_be_stored_stays_in_the_kernel_and_is_named_after_a_restart(
     run = new_book().start(agent, "go")
     first, large, used, exited, _, restored, later = results(run)
     assert first.splitlines() == [
-        "[Created: ./tools.py, os, tools.]",
+        "[Created: ./shapes.py, os, shapes.]",
         "[n can be used, but is not saved, so a restart loses it: cannot pickle 'generator' object]",
     ]
     assert large.count("the limit is 256 MB") == 2
@@ -95,11 +95,11 @@ def test_what_cannot_be_stored_stays_in_the_kernel_and_is_named_after_a_restart(
     assert exited.endswith("SystemExit")
     assert restored.splitlines() == [
         "(False, [])",
-        "[tools is stored, but cannot be loaded here: No module named 'tools']",
+        "[shapes is stored, but cannot be loaded here: No module named 'shapes']",
         restart_notice("big, n, rows, ./big.db"),
     ]
     assert later == "[No output.]"
-    assert list(run.state) == ["os", "tools"]
+    assert list(run.state) == ["os", "shapes"]
 
 
 @tool(state_only=True)

@@ -1,6 +1,6 @@
 // billing.py for the JavaScript worker: the same model and tools, and every start counted in the same ledger.
 import { appendFileSync } from "node:fs";
-import { work } from "../../agentbook/gateway/worker.mjs";
+import { work } from "../../../agentbook/gateway/worker.mjs";
 
 const { GATEWAY, TOKEN, LEDGER, BULK = 0 } = process.env;
 const CALLS = [["search", { customer: "ada" }], ["refund", { order: 42 }], ["notify", { text: "done" }]];
