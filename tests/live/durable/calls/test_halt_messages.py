@@ -357,7 +357,7 @@ with agentbook.open(settings=agentbook.Settings.from_environment()) as book:
             if ARRANGE != "sorted":
                 print(halt)
                 break
-            run.override("added", run.pending(DEADLINE)[0].mismatch.attempted)
+            run.override("added", run.pending()[0].mismatch.attempted)
 """
 
 
