@@ -11,7 +11,9 @@ from support import tiers
 from support.edited_notebooks import ONLY_READS, PAYS_IF_ODD, SEES_ITS_PAYMENT, Source, User, UserOfVsCode
 from support.kernels import Kernel
 
-STEPS = 10 if tiers.EXHAUSTIVE or os.environ.get("EDITED_NOTEBOOKS") else 4
+STEPS = 10 if tiers.EXHAUSTIVE or os.environ.get("EDITED_NOTEBOOKS") or os.environ.get("SEED") else 4
+"""The number of random actions. `SEED` must repeat all those of a soak."""
+
 COUNT = int(os.environ.get("EDITED_NOTEBOOKS") or tiers.times(15))
 SEEDS = [int(os.environ["SEED"])] if os.environ.get("SEED") else range(COUNT)
 

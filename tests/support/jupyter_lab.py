@@ -28,7 +28,7 @@ from support.wheel_reader import READER
 
 ROOT = Path(__file__).parents[2]
 _DISABLED_FEATURES = [
-    # Each new window would spend over a second on the pop-ups of an address bar that nobody sees.
+    # Each new window would spend over a second on the pop-ups of its hidden address bar.
     "WebUIOmniboxPopup,WebUIOmniboxAimPopup",
     # This list replaces Playwright's own, so it repeats the features that disturb automation or use the network.
     "AvoidUnnecessaryBeforeUnloadCheckSync,DestroyProfileOnBrowserClose,PaintHolding,ThirdPartyStoragePartitioning",
