@@ -8,6 +8,7 @@ import json
 import os
 import pickle
 import sys
+import threading
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,13 +17,18 @@ from pydantic import TypeAdapter
 
 from agentbook.agents.authoring import Runnable
 from agentbook.base import failpoints, system
+from agentbook.base.errors import UsageError
 from agentbook.base.settings import Settings
+from agentbook.book import Run
 from agentbook.book import open as open_book
 from agentbook.book.runtime.notebook_origin import acting_for
 from agentbook.book.starting import Starter, check_startable
 from agentbook.crashlab.faults import Fault, install
 from agentbook.crashlab.trial_worker import user_function
+from agentbook.durable.journal.records import TERMINAL
 from agentbook.durable.runs.snapshots import Origin, Try
+
+_POLL_SECONDS = 0.05
 
 
 def main() -> None:
@@ -34,6 +40,8 @@ def main() -> None:
             _work(config)
     except Exception as error:
         Path(config["error_file"]).write_text(f"{type(error).__name__}: {error}", "utf-8", "backslashreplace")
+        if isinstance(error, UsageError):
+            sys.exit(1)  # the parent reports the message, which a traceback in its cell would bury
         raise
 
 
@@ -47,23 +55,44 @@ def _work(config: dict[str, Any]) -> None:
     record = pickle.loads(base64.b64decode(config["recording"]))  # noqa: S301 - from the parent's pipe
     if record:
         record()
-    if config["fault"] is not None:
-        install(Fault(**config["fault"]))
+    triggered = None if config["fault"] is None else install(Fault(**config["fault"]))
     if config["effects"] is not None:
         failpoints.set_substitute(partial(_note_effect, Path(config["effects"])))
     with open_book(config["url"], settings=settings, engine=config["engine"]) as book:
-        if not (config["origin"] and config["origin"]["turn"]):  # the child of a %%turn executes only that run
+        is_turn = config["origin"] and config["origin"]["turn"]
+        if not is_turn:  # the child of a %%turn executes only that run
             book.register(*served)
+        existing = None
         if config["start"] is not None:
             as_try = None if config["as_try"] is None else Try.model_validate(config["as_try"])
             modes = {"conversation": config["conversation"], "saga": config["saga"], "as_try": as_try}
             state = config["state"] and pickle.loads(base64.b64decode(config["state"]))  # noqa: S301
-            Starter(book.core).start(
+            run_id, is_new = Starter(book.core).start(
                 served[0], config["input"], config["start"], None, None, modes, detached=False, state=state
             )
+            existing = None if is_new else Run(book, run_id)
         Path(config["ready_file"]).write_text("ready", "utf-8")
+        if triggered is not None and existing is not None and not is_turn:  # %crash watches its own children
+            _await_fault(existing, triggered)
         # Returns when the parent closes the pipe or dies.
         os.read(parent, 1)
+
+
+def _await_fault(run: Run, triggered: threading.Event) -> None:
+    """Wait for the fault in a run that existed before this process, as when a crash cell is run again.
+
+    Raises:
+        UsageError: The run has ended or halted first, so the parent would wait in vain.
+    """
+    while True:
+        status = run.status
+        if triggered.wait(_POLL_SECONDS):  # after the status: a successor may end the run while this process is stalled
+            return
+        if status in TERMINAL or status == "halted":
+            raise UsageError(
+                f"Run {run.id} was started earlier and is now {status}, so it cannot reach the failpoint. "
+                "Use a new run id, or run the notebook again from crashlab.empty_book()."
+            )
 
 
 def _note_effect(effects: Path, function: object, call: Any, prefix: str, role: str) -> object:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -94,8 +95,9 @@ def failpoints() -> dict[str, str]:
     return dict(FAILPOINTS)
 
 
-def install(fault: Fault) -> None:
-    """Arm a fault in this process, until `disarm` is called."""
+def install(fault: Fault) -> threading.Event:
+    """Arm a fault in this process, until `disarm` is called. Return an event that is set when the fault triggers."""
+    triggered = threading.Event()
     count = 0
 
     def trigger(reached: Reached) -> None:
@@ -103,9 +105,11 @@ def install(fault: Fault) -> None:
         if fault.matches(reached):
             count += 1
             if count == fault.nth:
+                triggered.set()
                 ACTIONS[fault.kind]()
 
     set_hook(trigger)
+    return triggered
 
 
 def disarm() -> None:

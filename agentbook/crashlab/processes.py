@@ -28,7 +28,7 @@ import psutil
 from agentbook.agents.authoring import Runnable
 from agentbook.base import system
 from agentbook.base.clock import Clock
-from agentbook.base.errors import ConfigError, UsageError
+from agentbook.base.errors import AgentbookError, ConfigError, UsageError
 from agentbook.base.ids import check_run_id, new_run_id
 from agentbook.base.settings import Settings, url_from_environment
 from agentbook.base.wrappers import ForeignAgent
@@ -154,10 +154,13 @@ class HolderProcess:
         """Wait for the process to exit and return its exit code, which is -9 after SIGKILL.
 
         Raises:
+            AgentbookError: The process exited with a `fatal_error`, for example because its run had already ended.
             subprocess.TimeoutExpired: The process is still running after `timeout` seconds.
         """
         code = self.process.wait(timeout)
         self.end()  # closes the pipe to the process
+        if self.state == "ended" and self.fatal_error:
+            raise AgentbookError(f"Process {self.pid} exited: {self.fatal_error}")
         return code
 
     def wait_started(self) -> None:
@@ -233,7 +236,9 @@ def holder(
         settings: See `agentbook.open`. Without `settings` and `url`, the child joins the currently open book.
         url: The URL of a server to use instead of the embedded one.
         fault: The fault to inject. A string such as ``after_intent:refund`` kills the child at that failpoint.
-        start: If set, the child starts a run of the first item in `serves` with this id.
+        start: If set, the child starts a run of the first item in `serves` with this id, or resumes the existing
+            run. If an existing run is over or halts before `fault` triggers, the child exits with an error, which
+            `HolderProcess.wait` raises.
         input: The input of that run. It must be JSON-serializable.
         state: The variables and files that it starts with, as in `Book.start`.
         conversation: Whether that run waits for follow-ups.
@@ -435,7 +440,7 @@ def two_holders(
 
     Raises:
         ConfigError: The failpoint is unknown, or `what` cannot be pickled.
-        TimeoutError: The run did not reach the failpoint.
+        TimeoutError: The run did not reach the failpoint, for example because the run `run_id` had already ended.
 
     Example:
         >>> with crashlab.two_holders(agent, "Refund order 42.", at="inside_tool:lookup") as pair:

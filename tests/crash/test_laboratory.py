@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 from support.agents import billing
 from support.agents.ledger import Ledger
-from support.deadlines import NEVER
+from support.deadlines import DEADLINE, NEVER
 from support.processes import wait_until
 
 from agentbook import Agent, Run, ScriptedModel, ToolCall, crashlab, tool
@@ -40,6 +40,20 @@ def test_two_holders_of_one_run_and_the_fence_refuses_what_the_first_one_writes(
     assert pair.run.timeline.rows()[-1].label == "woke up with the result of refund"
     assert pair.run.timeline.rows()[-1].notes == []
     assert pair.run.check()
+
+
+def test_a_repeated_crash_says_that_its_run_is_past_the_failpoint(book):
+    agent = Agent("greeter", model=ScriptedModel(["Hello."]))
+    with crashlab.holder(agent, start="r", input="Hi.", fault="after_model") as first:
+        assert first.wait(DEADLINE) == -9
+
+    advice = r"Run r .* is now completed.* Use a new run id"
+    with crashlab.holder(agent, start="r", input="Hi.", fault="after_model") as finishing:
+        assert finishing.wait_changed(DEADLINE) == "ended"
+        with pytest.raises(AgentbookError, match=advice):
+            finishing.wait()
+    with pytest.raises(TimeoutError, match=advice):
+        crashlab.two_holders(agent, "Hi.", at="after_model", run_id="r")
 
 
 def test_a_holder_that_wakes_after_its_successor_has_answered_is_fenced_without_a_write(new_book, tmp_path):
