@@ -262,8 +262,9 @@ class LiveWidget(anywidget.AnyWidget):
             append_output(self)
             return
         if _is_kernel():
-            # A console, or a viewer without widgets, shows only the static copy.
-            display({**self._repr_mimebundle_(), "text/html": "<span></span>", "text/plain": ""}, raw=True)
+            # A console, or a viewer without widgets, shows only the static copy. The HTML has no tags, because
+            # JupyterLab shows its source as the label of a folded output.
+            display({**self._repr_mimebundle_(), "text/html": " ", "text/plain": ""}, raw=True)
         with self._saving:
             self._display_copy(saved, self.saves)
         # Updates go to the cell named by the context, and the task that follows the run may predate this cell.

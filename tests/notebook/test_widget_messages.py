@@ -87,7 +87,7 @@ def test_widget_is_followed_by_a_static_copy(kernel):
     cell = start(kernel, "static")
     widget, saved, *_ = cell.displays
     assert set(widget["data"]) == {"application/vnd.jupyter.widget-view+json", "text/html", "text/plain"}
-    assert widget["data"]["text/html"] == "<span></span>"
+    assert widget["data"]["text/html"].isspace()  # JupyterLab labels a folded output with this source
     assert widget["data"]["text/plain"] == ""
     assert set(saved["data"]) == {"text/html", "text/plain"}
     for text in saved["data"].values():
