@@ -86,8 +86,8 @@ class BatchCard {
     this.tablePane.hidden = name !== "table";
     this.graphPane.hidden = name !== "graph";
     if (name !== "graph") return;
-    if (!this.graph) this.graph = new GraphTab({ send: () => this.requestGraph() }, this.graphPane);
-    else if (!this.progress.hidden) this.requestGraph();
+    if (!this.graph || !this.progress.hidden) this.requestGraph();
+    if (!this.graph) this.graph = new GraphTab({}, this.graphPane);
   }
 
   requestGraph() {

@@ -11,6 +11,7 @@ import { bdi, confirming, copyButton, counting, make, viewName } from "./dom.js"
 import { Footer } from "./footer.js";
 import { GraphTab } from "./graph.js";
 import { keep, keptFor, rendering } from "./shell.js";
+import { Slider } from "./slider.js";
 import { Tabs } from "./tabs.js";
 import { TimelineTab } from "./timeline.js";
 
@@ -84,9 +85,14 @@ export class Card {
     this.drawer.close();
     for (const [each, pane] of this.panes) pane.hidden = each !== name;
     this.fit();
-    if (name === "chat" || !this.ready || this.parts.has(name)) return;
-    this.expect(`${this.id}.${name}`);
-    this.mount(name, name === "graph" ? GraphTab : TimelineTab, this.panes.get(name));
+    this.slider?.setPlaying(false);
+    if (name !== "graph") this.parts.get("graph")?.hide();
+    if (name === "chat" || !this.ready) return;
+    if (!this.parts.has(name)) {
+      this.expect(`${this.id}.${name}`);
+      this.mount(name, name === "graph" ? GraphTab : TimelineTab, this.panes.get(name));
+    }
+    this.parts.get(name).show();
   }
 
   // While a run works or asks, its card fits the window. A finished answer grows with the page instead.
@@ -98,7 +104,7 @@ export class Card {
     if (shrinks && this.root.matches(":focus-within")) this.root.scrollIntoView?.({ block: "nearest" });
   }
 
-  // Add a bar below all tabs. Like a tab, it is built as `new Bar(host, element)`, and has `receive` and `close`.
+  // Add a bar below all tabs. Like a tab, it is built as `new Bar(host, element)`, has `receive`, and may have `close`.
   addBar(part, Bar) {
     this.mount(part, Bar, this.root.appendChild(make("div")));
   }
@@ -112,7 +118,7 @@ export class Card {
     const host = {
       send: (message) => this.model.send({ id: `${this.id}.${part}`, ...message, part }),
       openCall: (position) => this.drawer.open(position),
-      forkAt: (position) => this.drawer.open(position, (panel) => panel.forker.open()),
+      slider: this.slider,
     };
     this.parts.set(part, new View(host, element));
   }
@@ -128,7 +134,8 @@ export class Card {
     window.clearInterval(this.ageing);
     window.clearTimeout(this.silence);
     this.log.close();
-    this.parts.forEach((part) => part.close());
+    this.slider?.setPlaying(false);
+    this.parts.forEach((part) => part.close?.());
     this.root.remove();
   }
 
@@ -283,10 +290,12 @@ export class Card {
     this.log.open([], 0, []);
     this.log.toEnd();
     for (const name of ["timeline", "graph"]) {
-      this.parts.get(name)?.close();
+      this.parts.get(name)?.close?.();
       this.parts.delete(name);
       this.panes.get(name).replaceChildren();
     }
+    this.slider?.setPlaying(false);
+    this.slider = new Slider((position) => this.drawer.open(position, (panel) => panel.forker.open()));
     this.tabs.select(frame.tab);
   }
 

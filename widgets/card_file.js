@@ -58,7 +58,7 @@ function followAddress(card) {
   const [, tab, record] = /^#(chat|timeline|graph)(?:-(\d+))?$/.exec(window.location.hash) ?? [];
   if (tab) card.tabs.select(tab);
   // The timeline knows its length after its first reply.
-  if (tab === "timeline" && record) queueMicrotask(() => card.parts.get(tab).stopAt(Number(record)));
+  if (tab === "timeline" && record) queueMicrotask(() => card.slider.stopAt(Number(record)));
 }
 
 // Let a page that embeds the file fit its frame to the card.

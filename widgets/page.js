@@ -58,11 +58,15 @@ class Model {
 
 function runScreen(run) {
   const query = { run, tabs: "" };
-  // The stream carries a tab only once the user has opened it.
+  // The stream carries a tab only once the user has opened it, and the graph only while it is shown.
   const snapshot = ({ id, part }) => {
     if (!part) return queueMicrotask(() => model.tell({ type: "done", id }));
     query.tabs += ` ${part}`;
     return connect();
+  };
+  const hide = ({ part }) => {
+    query.tabs = query.tabs.replace(` ${part}`, "");
+    if (!connection.signal.aborted) connect(); // otherwise the screen is being closed
   };
   let shown;
   const links = {
@@ -70,7 +74,7 @@ function runScreen(run) {
     show_newest: () => openRun(shown.tries.newest),
     show_try: (message) => openRun(message.run),
   };
-  const model = new Model(card, { snapshot, ...links }, run);
+  const model = new Model(card, { snapshot, hide, ...links }, run);
   main.append(proofForm(run));
   const tell = (_, message) => {
     const { frame } = message.chat ?? message;

@@ -75,9 +75,9 @@ declare namespace ab {
   type ViewClass<Incoming extends Message = Message> = new (model: Model<Incoming>, el: HTMLElement) => View;
 
   interface Host {
-    send(message: Request): void;
+    send?(message: Request): void;
     openCall?(position: string): void;
-    forkAt?(position: string): void;
+    slider?: import("./slider.js").Slider;
   }
 
   // Requests and replies: agentbook/views/chat/display.py.
@@ -247,19 +247,14 @@ declare namespace ab {
 
   // The timeline and the graph: agentbook/views/timeline/slider.py and agentbook/book/live/graph_presenter.py.
 
-  type Table = Typed<
-    "table",
-    {
-      html: string;
-      caption: string;
-      records: number;
-      page: number;
-      pages: string[];
-      record?: number;
-      position?: string | null;
-      variables?: string;
-    }
-  >;
+  interface Stop {
+    caption?: string;
+    records?: number;
+    record?: number;
+    position?: string | null;
+  }
+
+  type Table = Typed<"table", Stop & { html: string; page: number; pages: string[]; variables?: string }>;
 
   interface GraphNode {
     id: string;
@@ -269,14 +264,17 @@ declare namespace ab {
 
   interface GraphForm {
     name: string;
-    svg: string;
+    svg?: string; // without Graphviz, there are `text` and `problem` instead
+    text?: string;
+    problem?: string;
+    newest: string;
     dot: string;
     mermaid: string;
-    min_width: number;
+    min_width?: number;
     nodes: GraphNode[];
   }
 
-  type Graph = Typed<"graph", { forms: GraphForm[]; note?: string }>;
+  type Graph = Typed<"graph", Stop & { forms: GraphForm[]; note?: string }>;
 
   // Tables of runs: agentbook/views/dashboard.py and agentbook/book/batches/card.py.
 

@@ -100,7 +100,7 @@ class Event:
         name: the call's name at this point; a fallback changes the name of a model call.
         value: the serialized input of a start, an emitted piece, an output, a truncated reply, or the list of pieces
             that an interrupted call had emitted.
-        ms: the duration of a model or tool call.
+        ms: the duration of a model call, tool call or step, if it is recorded.
         usage: what the record adds to its run's totals, by the rule of `paid_usage`.
         replay: how a start declares its call.
         resolution: the record, if an operator or a reconciler stated this outcome.

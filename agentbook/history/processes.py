@@ -7,8 +7,10 @@ records something, has replayed what its turn had recorded before.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Literal
 
 from agentbook.base.ids import CELL_CODE, root_of, try_number
@@ -138,6 +140,16 @@ class ProcessLog:
             holding.ended = holding.process.ended = "released"
             holding.stopped = holding.stopped or isinstance(record, Stopped)
 
+    def adopt(self, child: ProcessLog) -> None:
+        """Link the log of a sub-agent. A holder that has claimed it has replayed, even if it recorded nothing."""
+        child.parent = self
+        child.renumber()
+        for identity in child._by_identity.keys() & self._by_identity.keys():
+            claims = self._by_identity[identity].claims
+            earlier = bisect_left(claims, child._by_identity[identity].claims[0].seq, key=attrgetter("seq"))
+            if earlier:
+                self._holdings[claims[earlier - 1].claim].worked = True
+
     def renumber(self) -> None:
         """Give each process the number that it has in the root run. One that is unknown there follows those."""
         root = self
@@ -201,6 +213,26 @@ class ProcessLog:
             if origin is not None:
                 met[holding.process] = holding.claim.seq, origin
         return {process.number: met[process][1] for process in sorted(met, key=met.__getitem__)}
+
+    def origin_at(self, call: Call, event: Event) -> Origin:
+        """Return the origin of a call as of one of its events, in the process that has recorded that event."""
+        if event.claim not in self._holdings:
+            return "resolved"  # only an operator writes without a claim
+        earlier = [other for other in call.events[: call.events.index(event)] if other.kind != "emitted"]
+        return self._recorded(call, event, earlier)
+
+    def origins_in_replay(self, claim: Claim, calls: Iterable[Call]) -> Iterator[tuple[Call, Origin]]:
+        """Yield those of a turn's calls that a claim has met in its replay, each with its origin at that time."""
+        holding = self._holdings.get(claim.claim)
+        if holding is None or claim.in_place or not holding.has_replayed:
+            return
+        for call in calls:
+            before = _last_before([event for event in call.events if event.kind != "emitted"], claim.seq)
+            if before is None or not (call.is_named or call.attempt == claim.attempt):
+                continue
+            origin = self._replayed(call, before, holding)
+            if origin is not None:
+                yield call, origin
 
     def _replaying(self, call: Call) -> Iterator[_Holding]:
         """Yield the latest claim of each process that has replayed the call's turn."""

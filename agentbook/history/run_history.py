@@ -132,6 +132,7 @@ class History:
         tries: the executions of its edited `journaled` blocks.
         state: its variables and files after the last record. An event keeps only its own changes.
         revised: the events whose `is_rolled_back` or `retry` a later record has changed, in order. The list only grows.
+        slept_until: for each sleep that has elapsed, the sequence of the last record before its deadline.
     """
 
     def __init__(self, records: Iterable[Record] = (), *, is_exported: bool = False) -> None:
@@ -143,12 +144,15 @@ class History:
         self.agents: list[tuple[int, str]] = []
         self.state = NO_STATE
         self.revised: list[Event] = []
+        self.slept_until: dict[Call, int] = {}
         self._failed_requests: dict[object, list[Event]] = {}
         self._log = ProcessLog()
         self.tries = self._log.tries
         self.processes = self._log.processes
         self.handovers = self._log.handovers
         self.reclaims = self._log.reclaims
+        self.origin_at = self._log.origin_at
+        self.origins_in_replay = self._log.origins_in_replay
         self.rollbacks: list[Event] = []
         self.sub_agents: dict[str, History] = {}
         self._positions = Positions()
@@ -230,8 +234,7 @@ class History:
         assert call.child is not None, "the call has started a sub-agent"
         self.sub_agents[call.child] = child
         child.parent = call
-        child._log.parent = self._log
-        child._log.renumber()
+        self._log.adopt(child._log)
         self._tally.below[call.child or call.key] = child._tally
         call.children = child.calls
         for child_call in child.calls:
@@ -336,9 +339,10 @@ class History:
             call.source = record.source
         if isinstance(record, ToolIntent | StepAttempt):
             call.done_by = record.once.owner if record.once else None
-        is_step_end = isinstance(record, StepValue | StepError) and call.kind != "model"
-        if is_step_end and event.start and event.start.claim == event.claim:
-            event.ms = event.ms_since(event.start)
+        if isinstance(record, StepValue | StepError) and call.kind in ("step", "tool"):
+            event.ms = record.ms
+            if event.ms is None and event.start and event.start.claim == event.claim:
+                event.ms = event.ms_since(event.start)
         call.events.append(event)
         call.replay = (event.start or event).replay
         if call.replay is None and call.kind == "step":
@@ -359,8 +363,9 @@ class History:
             heappush(self._sleeps, (record.wake_at, record.seq, event.call))
         ends_run = isinstance(record, Commit) and record.action in ("complete", "abort")
         while self._sleeps and (ends_run or self._sleeps[0][0] <= record.at):
-            _, _, sleep = heappop(self._sleeps)
+            _, seq, sleep = heappop(self._sleeps)
             sleep.elapsed = True
+            self.slept_until[sleep] = max([seq, *self._seqs[-1:]])
 
     def _call(self, kind: CallKind, record: Record, key: str, *identity: object) -> Call:
         identity = (kind, key, *identity)

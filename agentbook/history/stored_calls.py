@@ -18,7 +18,7 @@ from agentbook.durable.journal.approval_requests import (
 from agentbook.durable.journal.payloads import filled
 from agentbook.durable.journal.reader import RecentReads, look_at_journal, read_journal
 from agentbook.durable.journal.records import Record
-from agentbook.durable.journal.saga_compensation import CallName, CallToUndo, RollbackSummary, summarize
+from agentbook.durable.journal.saga_compensation import CallName, CallToUndo, RollbackSummary, report_of, summarize
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import Waiting, by_position
 from agentbook.durable.runs.snapshots import RunSnapshot
@@ -90,10 +90,25 @@ async def rollback_summaries(
     Args:
         position: that of the call that has started the run, if the run is itself a sub-agent.
     """
-    records = await read_journal(connection, run, step)
-    history = History(records)
+    history = History(await read_journal(connection, run, step))
     prefix = f"{position}/" if position else ""
+    summaries = [_rollback_summary(history, prefix)]
+    callers = {call.child: call for call in history.calls if call.child}
+    for child, call in callers.items():
+        summaries += await rollback_summaries(connection, child, position=prefix + call.own_position)
+    return summaries
 
+
+def uncompensated_in(root: History) -> list[str]:
+    """Name the calls that the rollbacks of a run and its adopted sub-agents have left, as `SagaAborted` does."""
+    summaries: list[RollbackSummary] = []
+    for history in root.tree():
+        if history.rollbacks:
+            summaries.append(_rollback_summary(history, f"{history.parent.position}/" if history.parent else ""))
+    return report_of(summaries).uncompensated
+
+
+def _rollback_summary(history: History, prefix: str) -> RollbackSummary:
     def name_of(planned: CallToUndo) -> CallName:
         own, tool = planned.name
         start = history.event_at(planned.start.seq)
@@ -104,11 +119,7 @@ async def rollback_summaries(
             own = call.own_position
         return CallName(prefix + own, tool)
 
-    summaries = [summarize(records, name_of)]
-    callers = {call.child: call for call in history.calls if call.child}
-    for child, call in callers.items():
-        summaries += await rollback_summaries(connection, child, position=prefix + call.own_position)
-    return summaries
+    return summarize(list(history.records.values()), name_of)
 
 
 def _is_key(typed: str, run: str) -> bool:

@@ -52,7 +52,8 @@ def figure(label: str, shown: str, *sheets: str, classes: Sequence[str] = (), ro
     """Frame the HTML `shown`, with the rules that it uses from the base sheet and from `sheets`."""
     style = stylesheet(*sheets, of=shown)
     attributes = f' role="{role}" aria-label="{escape(label)}"'
-    return guarded(f"<style>{style}</style>{shown}", SCOPE, *classes, attributes=attributes)
+    # JupyterLab labels a folded output with the first line of its source.
+    return " \n" + guarded(f"<style>{style}</style>{shown}", SCOPE, *classes, attributes=attributes)
 
 
 def drawing(svg: str, label: str, description: str, *, min_width: int = 0) -> str:

@@ -7,9 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from subprocess import SubprocessError
 
-from agentbook.base.errors import MissingExtra
 from agentbook.views import messages
 from agentbook.views.chat import display as chat_display
 from agentbook.views.chat.call_panel import MessageCache, Panel
@@ -60,7 +58,8 @@ class ReadOnlyCard:
                     return present(self.timeline, wanted.page)
                 return Past(self.timeline).at(wanted.record, wanted.page)
             case {"part": "graph"}:
-                return self._graph()
+                default, other = forms_of(self.timeline)
+                return default.to_message(other)
             case {"type": "snapshot"}:
                 return chat_display.snapshot(self.chat, ())
             case {"type": "earlier", "before": str(before)}:
@@ -69,13 +68,6 @@ class ReadOnlyCard:
                 return chat_display.panel(self.panels[position], "")
             case _:
                 return messages.error("", "This is not in the exported file.")
-
-    def _graph(self) -> Message:
-        default, other = forms_of(self.timeline)
-        try:
-            return default.to_message(other)
-        except (MissingExtra, SubprocessError) as error:
-            return messages.error("", f"The graph could not be drawn. {error}")
 
 
 def _without_controls(ask: Ask, number: int) -> Ask:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from html import escape
 
 from agentbook.base.notices import what_happened
 from agentbook.durable.journal.records import Claim, Commit, Pause, Redactions, Stopped, merged_redactions
 from agentbook.history.calls import Call, Event
 from agentbook.history.run_history import History
+from agentbook.history.stored_calls import uncompensated_in
 from agentbook.views import words
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.untrusted_text import sentence, visible
@@ -26,7 +27,8 @@ class Head:
     Attributes:
         word: the one word for the run's state, such as ``finished``.
         headline: that word, with what is running or awaited.
-        check: a warning about skipped steps, redacted values and, once the run has answered, unknown outcomes.
+        check: a warning about uncompensated calls, skipped steps, redacted values and, once the run has answered,
+            unknown outcomes.
         since: when the current activity started (RFC 3339); None unless the run is running.
         records: the number of the run's own records.
         held: what a held call of a paused run waits for; empty if none does.
@@ -180,6 +182,18 @@ class HeadBuilder:
             unknown = words.calls_to_check(self._history.unknown_calls())
         redacted = words.redactions(merged_redactions(facts.redacted, self._redacted))
         return words.joined(unknown, words.skipped_steps(self._skipped), redacted) or None
+
+
+def with_uncompensated(head: Head, history: History) -> Head:
+    """Add to a status line which effects the rollbacks of a run and its sub-agents have left."""
+    names = words.counted(visible(name, 60) for name in uncompensated_in(history))
+    if not names:
+        return head
+    # No record says that a call lacks a compensation, or that a rollback has ended.
+    may_continue = head.status in (*AT_WORK, "halted")
+    warning = f"not compensated so far: {names}" if may_continue else f"not compensated: {names}"
+    tone = "you" if head.tone == "ok" else head.tone
+    return replace(head, check=words.joined(warning, head.check), tone=tone)
 
 
 def _held(facts: RunFacts) -> str:

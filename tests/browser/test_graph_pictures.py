@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import random
-import re
 import shutil
-import subprocess
 from functools import partial
 
 import pytest
+from PIL import Image
 from playwright.sync_api import expect
 from support import graph_runs
 from support.deadlines import BROWSER_DEADLINE_MS
@@ -40,6 +39,7 @@ direction LR
 style a:#f00;
 classDef a:b<
 back\
+<<b>html</b>>
 1. list
 - item
 # head
@@ -58,7 +58,7 @@ www.example.com
 _MOUNT = """(message) => {
   window.opened = [];
   cell.replaceChildren();
-  window.tab = new GraphTab({ send() {}, openCall: (position) => opened.push(position) }, cell);
+  window.tab = new GraphTab({ slider: new Slider(), openCall: (position) => opened.push(position) }, cell);
   tab.receive(message);
 }"""
 _MERMAID = """async (text) => {
@@ -84,20 +84,20 @@ def page(browser):
     page.goto("http://localhost/")
     page.add_script_tag(path=ROOT / "widgets/node_modules/mermaid/dist/mermaid.min.js")
     page.add_script_tag(path=ROOT / "widgets/node_modules/axe-core/axe.min.js")
-    page.add_script_tag(content=widget_sources.module("graph.js"))
+    for module, name in (("graph.js", "GraphTab"), ("slider.js", "Slider")):
+        page.add_script_tag(content=f"{{ {widget_sources.module(module)}; window.{name} = {name}; }}")
     yield page
     page.close()
 
 
 def pictures(page, graph):
     """Show the graph as each program draws it, and yield the program's name."""
-    message = graph.to_message()
-    page.evaluate(_MOUNT, message)
-    yield "graphviz"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PATH", "")
+        page.evaluate(_MOUNT, graph.to_message())
+    yield "pygraphviz"
     if shutil.which("dot"):
-        drawn = subprocess.run(["dot", "-Tsvg"], input=graph.to_dot().encode(), capture_output=True, check=True)
-        message["forms"][0]["svg"] = re.sub("<title>.*</title>", "", drawn.stdout.decode())
-        page.evaluate(_MOUNT, message)
+        page.evaluate(_MOUNT, graph.to_message())
         yield "dot"
     page.evaluate(_MERMAID, graph.to_mermaid())
     yield "mermaid"
@@ -144,7 +144,7 @@ def test_the_tab_opens_calls_switches_form_and_exports(page, shoot, theme):
     calls, folded = graph_runs.forms(graph_runs.steered_and_recovered())
     page.emulate_media(color_scheme=theme)
     page.evaluate(_MOUNT, calls.to_message(folded))
-    page.get_by_role("button", name="2.1 refund").click()
+    page.get_by_role("button", name="2.1 refund").first.click()
     page.keyboard.press("ArrowDown")
     calls.direction = "LR"
     shoot(page.locator("#cell"), f"graph-tab-{theme}")
@@ -162,3 +162,21 @@ def test_the_tab_opens_calls_switches_form_and_exports(page, shoot, theme):
     with page.expect_download() as saved:
         page.get_by_role("button", name="Save SVG").click()
     assert saved.value.path().read_bytes().decode() == folded.to_svg()
+    with page.expect_download() as saved:
+        page.get_by_role("button", name="Save PNG").click()
+    with Image.open(saved.value.path()) as picture:
+        assert (179, 32, 26) in {color for _, color in picture.convert("RGB").getcolors(1 << 24)}  # the fence
+
+
+def test_a_live_tab_keeps_its_form_and_follows_the_newest_node_until_the_user_scrolls(page):
+    def message(calls):
+        default, other = graph_runs.forms(graph_runs.calling(["search"] * calls))
+        return {**default.to_message(other), "records": calls, "caption": ""}
+
+    page.evaluate(_MOUNT, message(2))
+    page.evaluate("tab.drawing.style.maxHeight = '300px'")
+    page.evaluate("(message) => tab.receive(message)", message(45))
+    expect(page.get_by_role("button", name="45.1 search")).to_be_in_viewport()
+    page.evaluate("tab.drawing.scrollTop = 100")
+    page.evaluate("(message) => tab.receive(message)", message(46))
+    assert page.evaluate("tab.drawing.scrollTop") == 100

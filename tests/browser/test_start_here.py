@@ -117,7 +117,7 @@ def test_the_readmes_agent_is_run_steered_crashed_graphed_and_fenced(lab, window
     expect(crashed.locator(".ab-effects")).to_have_text("Really started: refund ×1")
     shoot(crashed, "readme-crashed")
     page.run_cell("inside_tool")  # after Run All, the last run is the analyst's
-    graph = page.cell("%graph").locator(".jp-RenderedMermaid img")
+    graph = page.cell("%graph").locator(".ab-drawing img")
     before_the_crash = graph.get_attribute("src")
     page.run_cell("%graph")
     expect(graph).not_to_have_attribute("src", before_the_crash)

@@ -40,11 +40,23 @@ def test_live_graph_follows_a_run_and_its_sub_agent(kernel):
     card = kernel.execute("%graph run")
     graph = card.graph
     ask(kernel, graph, type="snapshot")
-    kernel.until(lambda: "1.1/2.1 hold · ⋯ started" in labels(kernel, graph))
+    kernel.until(lambda: '1.1/2.1 hold("grows") · ⋯ started' in labels(kernel, graph))
     kernel.open_gate("grows")
-    kernel.until(lambda: labels(kernel, graph)[-4:] == ["1.1/2.1 hold", "1.1/3.0 model", "2.0 model", "finished"])
+    kernel.until(lambda: labels(kernel, graph)[-3:] == ["1.1/3.0 model", "2.0 model", "finished"])
     hold = told(kernel, graph, "graph")[-1]["forms"][0]["nodes"][-4]
     assert "held" in str(ask(kernel, card.chat, type="panel", position=hold["position"]))
+    (past,) = ask(kernel, graph, type="graph", record=2, folded=False)["forms"]
+    assert [node["label"] for node in past["nodes"]] == ["x", "1.0 model", "running"]
+
+
+def test_nothing_is_drawn_for_a_hidden_tab(kernel):
+    kernel.execute("run = book.start(holder, 'unseen')")
+    hidden, shown = (kernel.execute("%graph run").graph for _ in range(2))
+    kernel.send(hidden, {"type": "hide", "id": ask(kernel, hidden, type="snapshot")["id"]})
+    ask(kernel, shown, type="snapshot")
+    kernel.open_gate("unseen")
+    kernel.until(lambda: labels(kernel, shown)[-1] == "finished")
+    assert labels(kernel, hidden)[-1] != "finished"
 
 
 PROCESSES = """
@@ -107,7 +119,7 @@ def test_a_view_reports_an_outage_that_blocks_one_of_its_reads(kernel, view):
     shown = {"dashboard": kernel.execute("%agentbook").dashboard, "graph": card.chat}
     ask(kernel, card.graph, type="snapshot")
     ask(kernel, shown["dashboard"], type="snapshot")
-    kernel.until(lambda: "1.1/2.1 hold · ⋯ started" in labels(kernel, card.graph))
+    kernel.until(lambda: f'1.1/2.1 hold("{view}") · ⋯ started' in labels(kernel, card.graph))
     server = int(kernel.value(PROCESSES)[1:-1].split(",")[0])
     os.kill(server, signal.SIGSTOP)
     try:

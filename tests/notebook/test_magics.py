@@ -207,11 +207,12 @@ def test_timeline_shows_a_live_view_with_a_static_one(done):
 def test_graph_shows_the_requested_format_and_mermaid_has_a_picture_as_its_fallback(done):
     cell = done.execute("%graph done --format mermaid")
     assert value_of(cell)
-    assert cell.result["text/vnd.mermaid"].startswith("flowchart TB")
+    assert "flowchart TB" in cell.result["text/vnd.mermaid"]
     svg = done.execute("%graph done --format svg").result
     assert cell.result.get("image/svg+xml") == svg["image/svg+xml"]
     assert "text/html" not in cell.result  # JupyterLab would show it instead of Mermaid's drawing
     assert "</svg>" in svg["image/svg+xml"]
+    assert "ab-drawing" in svg["text/html"]  # which follows a dark theme
     assert "text/vnd.mermaid" not in svg
     assert done.execute("%graph done --format graphviz").result == svg
     assert "rankdir=LR" in done.execute("%graph done --format dot --direction LR").result["text/plain"]

@@ -267,7 +267,7 @@ def output_faults(bundle: dict) -> Iterator[str]:
         yield from (f"{kind}: {found!r}" for found in set(CONTROLS.findall(bundle[kind])))
     yield from markup_faults(bundle.get("text/html", "") + bundle.get("image/svg+xml", ""))
     for text in BeautifulSoup(bundle.get("text/html", ""), "html.parser").find_all(string=True):
-        if text.parent.name != "style" and not is_guarded(text.parent):
+        if text.strip() and text.parent.name != "style" and not is_guarded(text.parent):
             yield f"MathJax reads {text!r}"
     for label in re.findall(f"{MARKER}.*", bundle.get("text/vnd.mermaid", "")):
         yield from (f"Mermaid reads {label}" for _ in re.findall(r"[$*`\\]|<(?!br/>)", label))

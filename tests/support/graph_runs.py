@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
 
 from agentbook import Agent, SagaAborted, ScriptedModel, Task, ToolCall, sub_agent, tool, workflow
@@ -60,19 +59,6 @@ def fan_of_steps(book):
     return ended(book, crawl, "Crawl")
 
 
-def two_gathers(book):
-    @workflow()
-    async def prepare(run, _):
-        async def steps(*names):
-            for name in names:
-                await run.step(name, str, replay="safe")
-
-        await asyncio.gather(steps("fetch", "parse"), steps("weather"))
-        await asyncio.gather(steps("mail"), steps("print"))
-
-    return ended(book, prepare, "Prepare")
-
-
 def rollback(book):
     def reserve(what):
         if what == "car":
@@ -81,6 +67,7 @@ def rollback(book):
     @workflow()
     async def trip(run, _):
         async with run.saga() as saga:
+            await saga.do("deposit", str)
             for what in ("flight", "hotel", "car"):
                 await saga.do(what, reserve, what, undo=lambda: None, failed_on=ValueError)
 
@@ -112,7 +99,7 @@ def steered_and_recovered():
     story.turn(1).claim("kernel 1", "bbbb")
     story.placed(0, "steer", "only half")
     story.model(0)
-    refund = story.intent(1, "refund", "unsafe")
+    refund = story.intent(1, "refund", "unsafe", {"order": 42, "dollars": 30})
     receipt = story.intent(2, "write_receipt")
     story.result(refund)
     story.claim("kernel 2", "cccc")

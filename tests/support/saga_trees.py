@@ -5,7 +5,9 @@ the next process takes over. A killed process stays frozen. A stalled one wakes 
 """
 
 import asyncio
+import math
 import random
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import NamedTuple
@@ -33,7 +35,13 @@ class Declined(Exception):
 
 @dataclass
 class Node:
-    """An ``effect``, ``agent``, ``saga``, ``row``, ``parallel`` or ``sleep``. An agent has one part for each reply."""
+    """An ``effect``, ``agent``, ``saga``, ``row``, ``parallel`` or ``sleep``. An agent has one part for each reply.
+
+    Attributes:
+        asks: True for an effect that, as a tool, needs an approval.
+        is_serial: True for an agent that runs one tool at a time, and for a parallel part of a workflow whose last lane
+            runs in the caller's own task, so that the other is a background task.
+    """
 
     kind: str
     name: str
@@ -41,10 +49,12 @@ class Node:
     is_safe: bool = False
     fails: bool = False
     takes: int = 0
+    asks: bool = False
+    is_serial: bool = False
 
     def __str__(self):
         if self.kind == "effect":
-            return self.name + " safe" * self.is_safe + " fails" * self.fails
+            return self.name + " safe" * self.is_safe + " fails" * self.fails + " asks" * self.asks
         return f"{self.kind} {self.name}({', '.join(map(str, self.parts))})"
 
     def effects(self):
@@ -52,11 +62,14 @@ class Node:
             return [self]
         return [effect for part in self.parts for effect in part.effects()]
 
+    def names(self):
+        return {self.name}.union(*(part.names() for part in self.parts))
+
     def may_overlap(self, one, other):
         """Return whether two entries of the ledger are in different lanes of a parallel part."""
-        names = {one.removeprefix("undo "), other.removeprefix("undo ")}
+        names = {one.split()[-1], other.split()[-1]}
         for part in self.parts:
-            if names <= {effect.name for effect in part.effects()}:
+            if names <= part.names():
                 return part.may_overlap(one, other)
         if self.kind != "parallel":
             return False
@@ -77,13 +90,17 @@ def saga_tree(seed):
     def call(depth):
         if depth and rng.random() < 0.4:
             return agent(depth - 1)
-        return node("effect", is_safe=rng.random() < 0.3, takes=rng.randrange(4))
+        return node("effect", is_safe=rng.random() < 0.3, takes=rng.randrange(4), asks=rng.random() < 0.1)
 
     def stage(depth):
         return node("parallel", [call(depth), call(depth)]) if rng.random() < 0.25 else call(depth)
 
     def agent(depth):
-        return node("agent", [stage(depth) for _ in range(rng.randint(1, 2))])
+        return node("agent", [stage(depth) for _ in range(rng.randint(1, 2))], is_serial=rng.random() < 0.3)
+
+    def tasks():
+        lanes = [node("row", [stage(0) for _ in range(rng.randint(1, 3))]) for _ in range(2)]
+        return node("parallel", lanes, is_serial=rng.random() < 0.5)
 
     def saga(kind):
         made = node(kind, [stage(2) for _ in range(rng.randint(2, 3))])
@@ -97,7 +114,7 @@ def saga_tree(seed):
 
     if rng.random() < 0.35:
         return saga("agent")
-    parts = [saga("saga"), *(rng.choice((stage(1), saga("saga"))) for _ in range(rng.randrange(2)))]
+    parts = [saga("saga"), *(rng.choice((stage(1), saga("saga"), tasks(), tasks())) for _ in range(rng.randrange(2)))]
     rng.shuffle(parts)
     return node("row", parts)
 
@@ -115,19 +132,51 @@ class Done(NamedTuple):
     ended: float
 
 
-async def _do(effect):
+@dataclass
+class Execution:
+    """A function's start and end, on a counter that all processes share. `what` may also be ``request2 AGENT``.
+
+    Attributes:
+        has_intent: True if it leaves a record however it ends.
+        is_undisturbed: True if it ran to its end in a process without a fault.
+    """
+
+    what: str
+    process: int
+    start: int
+    has_intent: bool
+    end: float = math.inf
+    is_undisturbed: bool = False
+
+
+@contextmanager
+def _logged(what, *, has_intent=False):
     process = current.get()
-    await asyncio.sleep(effect.takes / 2)
-    await process.note(effect.name, effect.takes / 2)
-    await asyncio.sleep(effect.takes / 2)
+    world = process.world
+    execution = Execution(what, process.number, next(world.ticks), has_intent)
+    world.log.append(execution)
+    try:
+        yield
+        execution.is_undisturbed = not process.faults
+    finally:
+        execution.end = next(world.ticks)
+
+
+async def _do(effect, *, is_tool):
+    has_intent = not effect.is_safe or (is_tool and current.get().number == 1)  # a tool that runs again writes none
+    with _logged(effect.name, has_intent=has_intent):
+        await asyncio.sleep(effect.takes / 2)
+        await current.get().note(effect.name, effect.takes / 2)
+        await asyncio.sleep(effect.takes / 2)
     if effect.fails:
         raise Declined(effect.name)
     return effect.name
 
 
 async def _undo(result):
-    await current.get().note(f"undo {result}", 1)
-    await asyncio.sleep(1)
+    with _logged(f"undo {result}"):
+        await current.get().note(f"undo {result}", 1)
+        await asyncio.sleep(1)
 
 
 def _tool(node):
@@ -135,10 +184,10 @@ def _tool(node):
         return sub_agent(node.name, "Delegate.", _agent(node))
     options = {"replay": "safe"} if node.is_safe else {"replay": "unsafe", "compensate": _undo}
 
-    @tool(name=node.name, **options)
+    @tool(name=node.name, approve=node.asks, **options)
     async def act() -> str:
         """Have an effect."""
-        return await _do(node)
+        return await _do(node, is_tool=True)
 
     return act
 
@@ -147,19 +196,21 @@ def _agent(node):
     replies = [part.parts if part.kind == "parallel" else [part] for part in node.parts]
 
     async def model(request):
-        await asyncio.sleep(1)
+        with _logged(f"request{request.replies + 1} {node.name}"):
+            await asyncio.sleep(1)
         usage = {"input_tokens": 10 * len(request.messages), "output_tokens": 3}
         if request.replies == len(replies):
             return ModelReply(text="Done.", usage=usage)
         calls = [ToolCall(each.name, {"input": "Go."} if each.parts else {}) for each in replies[request.replies]]
         return ModelReply(tool_calls=calls, usage=usage)
 
-    return Agent(node.name, model=model, tools=[_tool(each) for reply in replies for each in reply])
+    tools = [_tool(each) for reply in replies for each in reply]
+    return Agent(node.name, model=model, tools=tools, max_concurrency=1 if node.is_serial else None)
 
 
 async def _perform(node, run, saga=None):
     async def act():
-        return await _do(node)
+        return await _do(node, is_tool=False)
 
     match node.kind:
         case "effect" if saga and not node.is_safe:
@@ -170,6 +221,10 @@ async def _perform(node, run, saga=None):
             await run.agent(node.name, _agent(node), "Go.")
         case "sleep":
             await run.sleep(node.name, 5)
+        case "parallel" if node.is_serial:
+            background = asyncio.create_task(_perform(node.parts[0], run, saga))
+            await _perform(node.parts[1], run, saga)
+            await background
         case "parallel":
             lanes = (_perform(part, run, saga) for part in node.parts)
             for end in await asyncio.gather(*lanes, return_exceptions=True):
@@ -198,6 +253,7 @@ class FreezingWorld(World):
 
     Attributes:
         ledger: the effects and compensations, in the order in which they happened.
+        log: the `Execution` of each effect, compensation and model request.
         refused: the notices of fenced holders.
         fenced_at: the simulated second at which each process, by number, first met its fence.
         seen: the run after each fault, at each halt and at its end, each with the ledger until then.
@@ -207,6 +263,8 @@ class FreezingWorld(World):
         super().__init__()
         self.ledger, self.refused, self.seen = [], [], []
         self.fenced_at = {}
+        self.log = []
+        self.ticks = count()
 
     async def publish(self, subject, data, **options):
         is_record = subject.startswith("journal.")
@@ -292,7 +350,7 @@ class InSagaTree(Process):
         self.world.ledger.append(Done(what, self.number, self._woken.is_set(), now - margin, now + margin))
 
     def meet_fence(self):
-        if self._woken.is_set():
+        if self._frozen.is_set():  # reads have no gate, so a task may meet the fence before its process wakes
             self.world.fenced_at.setdefault(self.number, asyncio.get_running_loop().time())
 
     def truth(self, halt):
@@ -339,7 +397,7 @@ class InSagaTree(Process):
             await asyncio.Event().wait()  # its successor does the rest
 
     async def _approve(self, question):
-        """Approve a call that might repeat one whose outcome is unknown: no effect of these programs repeats."""
+        """Approve every call, even if it might repeat an unknown outcome: no effect of these programs repeats."""
         await answers.answer(self.world, RUN, question, True, by="user", reason=None, redactor=Redactor())
 
     async def _attend(self, run):

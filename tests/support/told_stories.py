@@ -6,10 +6,18 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from agentbook.views.words import ORIGINS, duration
+from support.drawn_graphs import whole_drawing
 
 _WORK = ("model", "tool", "step")
 _SIGNS = "".join({word.sign for word in ORIGINS.values()})
 _ORIGIN = re.compile(f"[{re.escape(_SIGNS)}] ({'|'.join(sorted(ORIGINS, key=len, reverse=True))})")
+# The graph does not mark an ordinary call, and knows that a fence has interrupted what had waited before.
+_IN_GRAPH = {
+    "ran": ".",
+    "resolved": "resolved|said",
+    "started": "started|interrupted",
+    "continued": "continued|interrupted",
+}
 
 
 class Told(NamedTuple):
@@ -48,7 +56,9 @@ def in_timeline(timeline, calls):
             note = "".join(row["notes"][-1:])
             has_started_since = bool(call.events) and call.events[-1].kind == "started"
             has_run_since = note == "user said it did not happen" and (call.status != "open" or has_started_since)
-            is_resolved = note.startswith("user said") and not has_run_since
+            is_resolved = (
+                note.startswith("user said") and not has_run_since and not re.search("↺|already", [*cells.values()][-1])
+            )
             told.append(_call(call, "✓ resolved" if is_resolved else [*cells.values()][-1]))
         elif row["call"].startswith("compensate ") and cells:
             told.append(_undo(row["call"].removeprefix("compensate "), calls))
@@ -76,49 +86,6 @@ def in_chat(chat, calls):
     return told
 
 
-class Drawing:
-    """A graph, read from its DOT source.
-
-    Attributes:
-        nodes: what each node tells, by id; None for one that tells nothing to compare, such as a question.
-        fences: the node at which each takeover is drawn, and the takeover.
-        is_merged: whether a node stands for several calls, because the graph would be too wide.
-    """
-
-    def __init__(self, dot, calls):
-        self._calls = [call for call in calls if call.kind in _WORK]
-        labels = dict(re.findall(r'^\s*(n\d+) \[label="(.*?)"', dot, re.MULTILINE))
-        self.nodes = {node: self._told(label.split("\\n")) for node, label in labels.items()}
-        self.is_merged = any(re.search(r"×\d|^\d+ calls", label) for label in labels.values())
-        self.fences = []
-        self._next = defaultdict(list)
-        for source, target, rest in re.findall(r"(n\d+) -> (n\d+)(.*)", dot):
-            self._next[source].append(target)
-            numbers = re.findall(r"fence:process(\d+)", rest.replace("\\n", "").replace(" ", ""))
-            self.fences += [(target, Told("takeover", number)) for number in numbers]
-
-    def _told(self, lines):
-        if lines[0] == "rollback":
-            return Told("rollback")
-        # A long title is wrapped, so compare without spaces.
-        starts = {"".join(lines[: end + 1]).replace(" ", "") for end in range(len(lines))}
-        for call in sorted(self._calls, key=lambda call: -len(call.position)):
-            name = {"model": "model", "tool": call.name, "step": ""}[call.kind]
-            title = f"{call.position}{name}".replace(" ", "")
-            if title in starts:
-                return _call(call, " ".join(lines))
-            if f"compensate{title}" in starts and "skipped" not in lines:
-                return Told("undo", call.position)
-        return None
-
-    def after(self, node):
-        """Return the nodes that the arrows from a node lead to."""
-        reached = list(self._next[node])
-        for later in reached:
-            reached += [target for target in self._next[later] if target not in reached]
-        return reached
-
-
 def _difference(name, told, expected):
     if told == expected:
         return
@@ -127,25 +94,26 @@ def _difference(name, told, expected):
     yield f"{name} tells {[*map(str, told[at : at + 3])]}, and the timeline {[*map(str, expected[at : at + 3])]}"
 
 
-def _graph_disagreements(drawing, story):
-    rows = [told for told in story if told.kind != "takeover"]
-    drawn = {node: told for node, told in drawing.nodes.items() if told}
-    if drawing.is_merged:
-        drawn = {node: told for node, told in drawn.items() if told in rows}
-    else:
-        yield from _difference("sorted, the graph", sorted(drawn.values()), sorted(rows))
-    places = {node: story.index(told) for node, told in drawn.items() if rows.count(told) == 1}
-    for node, place in places.items():
-        for later in drawing.after(node):
-            if places.get(later, place) < place:
-                yield f"the graph leads from {drawn[node]} to {drawn[later]}, which the timeline tells earlier"
-    takeovers = [told for told in story if told.kind == "takeover"]
-    if not drawing.is_merged:
-        yield from _difference("of takeovers, the graph", sorted(told for _, told in drawing.fences), takeovers)
-    for node, takeover in drawing.fences:
-        following = [told for told in story[story.index(takeover) :] if told.kind != "takeover"]
-        if node in drawn and [drawn[node]] != following[:1]:
-            yield f"the graph draws {takeover} before {drawn[node]}, and the timeline before {following[:1]}"
+def _graph_disagreements(drawing, timeline, calls):
+    """Compare the graph with the fences and the cells of the timeline. No call is merged, except in a long replay."""
+    rows = timeline.to_json()["rows"]
+    fences = [row["call"].replace(" ", "") for row in rows if row["call"].startswith("fence at")]
+    drawn = [
+        re.match(r"\D+\d+", label)[0] for label in drawing.labels.values() if re.match("fence(?!.*released)", label)
+    ]
+    yield from _difference("of fences, the graph", sorted(drawn), sorted(fences))
+    work = {call.position for call in calls if call.kind in _WORK}
+    for row in (row for row in rows if row["position"] in work):
+        labels = defaultdict(str)
+        for node, label in drawing.labels.items():
+            if drawing.positions[node] == row["position"] or label.startswith("↺"):
+                labels[drawing.processes[node]] += label
+        for process, cell in row["processes"].items():
+            label = labels[int(process)] or labels[None]
+            origin = _ORIGIN.match(cell)[1].replace(" ", "")
+            pattern = _IN_GRAPH.get(origin, origin)
+            if not re.search("." if labels[None] else pattern, label):  # without frames, replays are not drawn
+                yield f"{row['position']} is {cell!r} in process {process}, but the graph has {label!r}"
 
 
 def _total_disagreements(run, timeline, chat, calls):
@@ -200,7 +168,7 @@ def disagreements(run):
     listed = [_call(call, f"● {call.origin}") for call in calls if call.kind in _WORK]
     yield from _difference("run.calls()", listed, [told for told in story if told.kind == "call"])
     yield from _difference("the chat", in_chat(chat, calls), story)
-    yield from _graph_disagreements(Drawing(run.graph(folded=False).to_dot(), calls), story)
+    yield from _graph_disagreements(whole_drawing(run), timeline, calls)
     yield from _replay_disagreements(timeline, chat, calls)
     yield from _total_disagreements(run, timeline, chat, calls)
     for one, other in pairwise(told for told in story if told.kind == "takeover"):

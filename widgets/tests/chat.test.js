@@ -50,13 +50,13 @@ const row = (seq, text) => {
 };
 const toggled = (el) => new Promise((resolve) => el.querySelector(".ab-opens").addEventListener("toggle", resolve));
 
-test("a tab starts when it is first opened, also by the arrow keys", () => {
+test("the graph is requested only while its tab is open, also by the arrow keys", () => {
   const { model, el } = open();
   assert.equal(model.sent.length, 1);
   press(button(el, "Chat"), "ArrowLeft");
   button(el, "Chat").click();
   button(el, "Graph").click();
-  assert.deepEqual(model.sent.map(({ part }) => part), [undefined, "graph"]);
+  assert.deepEqual(model.sent.slice(1).map(({ part, type }) => `${part} ${type}`), ["graph snapshot", "graph hide", "graph snapshot"]);
   assert.equal(el.querySelector(".ab-tab:not([hidden])").getAttribute("aria-label"), "Graph");
 });
 

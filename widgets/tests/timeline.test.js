@@ -1,5 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { GraphTab } from "../graph.js";
+import { Slider } from "../slider.js";
 import { TimelineTab } from "../timeline.js";
 import { newPage, press } from "./page.js";
 
@@ -12,15 +14,16 @@ function mount() {
   newPage();
   const sent = [];
   const opened = [];
-  const host = { send: (message) => sent.push(message), openCall: (position) => opened.push(position) };
+  const host = { slider: new Slider(), send: (message) => sent.push(message), openCall: (position) => opened.push(position) };
   const tab = new TimelineTab(host, document.body);
+  tab.show();
   const reply = (fields) => {
     const { id, record } = sent.at(-1);
     tab.receive(table({ id, record, ...fields }, record));
   };
   const slide = (record) => {
-    tab.slider.value = record;
-    tab.slider.dispatchEvent(new window.Event("input"));
+    tab.slider.input.value = record;
+    tab.slider.input.dispatchEvent(new window.Event("input"));
   };
   reply();
   return { tab, sent, opened, reply, slide };
@@ -43,7 +46,7 @@ test("a growing run lengthens the slider, and leaves the past on screen", () => 
   reply();
   tab.receive(table({ records: 20 }));
   tab.receive(table({ id: "another view" }));
-  assert.deepEqual([shown(), tab.slider.value, tab.slider.max], ["4", "4", "21"]);
+  assert.deepEqual([shown(), tab.slider.input.value, tab.slider.input.max], ["4", "4", "21"]);
 });
 
 test("an update keeps the focus, and a row opens its call", () => {
@@ -58,14 +61,38 @@ test("playing visits each record and ends in the present", () => {
   const { tab, sent, reply } = mount();
   const timers = [];
   window.setTimeout = (callback) => timers.push(callback);
-  tab.player.click();
+  tab.slider.player.click();
   reply();
   for (const fire of timers) {
     fire();
     reply();
   }
   assert.deepEqual(sent.slice(1).map(({ record }) => record), [1, 2, 3, 4, 5, 6, 7, 8, 9, undefined]);
-  assert.equal(tab.player.getAttribute("aria-label"), "Play");
+  assert.equal(tab.slider.player.getAttribute("aria-label"), "Play");
+});
+
+test("the graph takes the slider over where it stands, and tells the server when it is hidden", () => {
+  const { tab, sent, reply, slide } = mount();
+  slide(4);
+  reply();
+  const graph = new GraphTab(tab.host, document.body);
+  const answer = () => {
+    const { id, record } = sent.at(-1);
+    const forms = [{ name: "Folded", problem: "Install Graphviz.", text: `at ${record}` }];
+    graph.receive({ type: "graph", id, record, records: 9, caption: "", forms });
+  };
+  graph.show();
+  answer();
+  [5, 6].forEach(slide);
+  answer();
+  answer();
+  assert.equal(graph.drawing.textContent, "Install Graphviz.at 6");
+  graph.hide();
+  tab.show();
+  assert.deepEqual(
+    sent.slice(2).map(({ type, record }) => `${type} ${record ?? ""}`.trim()),
+    ["snapshot", "graph 4", "graph 6", "hide", "table 6"],
+  );
 });
 
 test("an earlier page is refreshed instead of being replaced by the newest", () => {

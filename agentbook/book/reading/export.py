@@ -260,8 +260,8 @@ class Readable(LiveDisplay, ABC):
             ConfigError: The direction is invalid.
 
         Example:
-            >>> print(run.graph(direction="LR").to_mermaid())
-            flowchart LR ...
+            >>> "flowchart LR" in run.graph(direction="LR").to_mermaid()
+            True
         """
         return views.run_graph.of_run(self.timeline, folded, direction)
 

@@ -314,7 +314,18 @@ class Claim(Envelope, frozen=True):
     in_place: bool = False
 
 
-class WithRequest(Envelope, frozen=True):
+class WithStart(Envelope, frozen=True):
+    """The outcome of work that may have no intent, so that no other record shows when it started.
+
+    Attributes:
+        started_after: the sequence of the journal's last record when the work started. Only views read it, and version
+            0.1.0 did not store it.
+    """
+
+    started_after: int | None = None
+
+
+class WithRequest(WithStart, frozen=True):
     """A record that can hold what a model call sent (internals/journal.md, Requests).
 
     Attributes:
@@ -480,7 +491,7 @@ class _Named(Envelope, frozen=True):
     Attributes:
         asked: the name that the code used, if it differs. Code may use a name several times.
         branch: the path of the task that made the call. Empty for the main task.
-        fan_outs: for the outermost tasks of `branch`, the first call of their fan-out. Only views read it.
+        fan_outs: starts with the first call in the fan-out of the outermost task of `branch`. Only views read it.
         source: the interceptor that supplies the outcome instead of the function.
     """
 
@@ -565,6 +576,7 @@ class StepValue(CallReport, _StepRecord, WithRequest, frozen=True):
     Attributes:
         args: a digest of the arguments, for a safe step. An unsafe step has it in its `StepAttempt`.
         made_by: digests of the code that produced the value. They never affect matching.
+        ms: the duration of a safe step's function in milliseconds. Version 0.1.0 did not store it.
     """
 
     kind: Literal["step.value"] = "step.value"
@@ -574,13 +586,14 @@ class StepValue(CallReport, _StepRecord, WithRequest, frozen=True):
     made_by: str | None = None
     saga: str | None = None
     role: Role | None = None
+    ms: float | None = None
 
 
 class StepError(CallReport, _StepRecord, WithRequest, frozen=True):
     """A step has raised an exception.
 
     Attributes:
-        args: see `StepValue`.
+        args: with `ms`, as in `StepValue`.
         raised: the serialized exception, if the code received it. Replay raises it again.
         made_by: as in `StepValue`, for a read-only tool.
     """
@@ -593,6 +606,7 @@ class StepError(CallReport, _StepRecord, WithRequest, frozen=True):
     raised: JsonValue = None
     role: Role | None = None
     made_by: str | None = None
+    ms: float | None = None
 
 
 class StepAbandoned(Envelope, frozen=True):
@@ -735,7 +749,7 @@ class SagaFailed(Envelope, frozen=True):
     saga: str | None = None
 
 
-class SagaCompensated(Envelope, frozen=True):
+class SagaCompensated(WithStart, frozen=True):
     """A compensation has run.
 
     Attributes:

@@ -169,15 +169,20 @@ def plan_saga(
     Args:
         known: returns whether the code has reached a step, and so has declared its compensation.
     """
-    steps = [step for step in facts.steps.values() if saga in step.sagas and step.has_effect and not _is_end(step)]
     plan: list[CallToUndo] = []
-    for step in sorted(steps, key=lambda step: step.start_record.seq, reverse=True):
+    for step in _latest_first(step for step in facts.steps.values() if saga in step.sagas):
         call = _of_step(step, facts, undoable)
         needs_code = call.status == "child" or (call.status == "uncompensated" and step.saga == saga)
         if needs_code and not known(call.start.name):
             call = replace(call, status="missed")
         plan.append(call)
     return plan
+
+
+def _latest_first(steps: Iterable[NamedStep]) -> list[NamedStep]:
+    """Return the steps that a rollback has to consider, in its order."""
+    effects = (step for step in steps if step.has_effect and not _is_end(step))
+    return sorted(effects, key=lambda step: step.start_record.seq, reverse=True)
 
 
 def open_sagas(facts: Facts) -> list[str]:
@@ -200,9 +205,12 @@ def summarize(records: Sequence[Record], name_of: Namer = lambda call: call.name
     if None in facts.failed:  # the whole run was rolled back
         made = plan_run(records, lambda _: False)
     else:
-        for saga in facts.failed:
-            if saga is not None:
-                made += plan_saga(facts, saga, lambda _: False)
+        # One pass serves all sagas, because a live view summarizes a run after each change.
+        plans: dict[str | None, list[CallToUndo]] = {saga: [] for saga in facts.failed}
+        for step in _latest_first(facts.steps.values()):
+            for saga in plans.keys() & step.sagas:
+                plans[saga].append(_of_step(step, facts, lambda _: False))
+        made = [call for plan in plans.values() for call in plan]
     made = list({call.start.seq: call for call in made}.values())  # nested sagas share their calls
     return summary_of([call for call in made if call.child is None], facts, name_of)
 

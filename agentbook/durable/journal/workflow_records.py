@@ -122,7 +122,8 @@ class NamedRecords:
             step = self.facts.steps.get(name)
             if step is not None and step.value is not None:
                 return step.value
-            return await self.store_value(name, value, saga, metadata)
+            fields = {**(metadata or {}), "started_after": self.writer.tail}
+            return await self.store_value(name, value, saga, fields)
 
     async def store_error(
         self,
@@ -254,12 +255,18 @@ class NamedRecords:
         return record
 
     async def store_undo(
-        self, of: int, error: BaseException | None = None, *, partial: bool = False, skipped: bool = False
+        self,
+        of: int,
+        error: BaseException | None = None,
+        *,
+        started_after: int,
+        partial: bool = False,
+        skipped: bool = False,
     ) -> SagaCompensated:
         """Record the success or error of a compensation. `of` is the sequence of the record that started the call."""
         failure = None if error is None else error_info(error)
         fields = _present(of=of, error=failure, partial=partial or None, skipped=skipped or None)
-        return await self.writer.append(SagaCompensated.model_validate(fields))
+        return await self.writer.append(SagaCompensated.model_validate({**fields, "started_after": started_after}))
 
 
 def _present(**fields: object) -> dict[str, object]:

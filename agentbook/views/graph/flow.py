@@ -1,282 +1,418 @@
-"""The control flow of a run: which calls followed each other, and which ran side by side.
+"""The items of a run's graph: what the node of each call says, and what a node says that stands for several.
 
-A `Flow` is a sequence of stages. A stage is one `Item`, or a `Fan` of concurrent flows.
+Items have the intervals of `history/intervals.py`, from which `order.py` derives the arrows.
 """
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
 from typing import NamedTuple
 
-from agentbook.durable.journal.records import SagaCompensated, SagaFailed
+from agentbook.durable.journal.approval_requests import verdict
+from agentbook.durable.journal.payloads import is_blob
+from agentbook.durable.journal.records import TERMINAL, ErrorInfo, SagaCompensated, SagaFailed, Timer
 from agentbook.history.calls import PROMPT, Call
-from agentbook.history.positions import without_approval
+from agentbook.history.intervals import Interval, Tenure, tenures_of
+from agentbook.history.processes import Handover
 from agentbook.history.run_history import History
-from agentbook.history.story import Moment, compensated_call, story_of
+from agentbook.history.story import Moment, compensated_call
 from agentbook.views import words
+from agentbook.views.run_head import AT_WORK
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.untrusted_text import sentence, visible
 from agentbook.views.values import written
 
 LABEL_LENGTH = 60
 
+_ARGUMENT_LENGTH = 18
+_LISTED_NAMES = 3
+_TONES = ("fence", "bad", "again", "compensated", "replayed", "quiet", "input", "ok")
+"""From the most notable to the least."""
+_REPLAYED = "↺ from the journal"
+_FAILED = "✕ failed"
+_UNSAFE = "unsafe"
+_NUMBER = re.compile(r"\d+")
+_TURN_OR_REPEAT = re.compile(r"^(.*/)?\d+\.\d+(·\d+)?/|·\d+$")
+
 
 @dataclass(slots=True, eq=False)
 class Item:
-    """A call, the start of a rollback, or a compensation.
+    """A call in one process, a compensation, a fence, the start or the status of a run, or several such items.
 
     Attributes:
         name: what equal items have in common, by which they are counted.
-        states: what is unusual about the item, such as ``failed``.
-        crossings: the label and the tone of each fence or fork point that lies just before the item.
-        agent: the name of the sub-agent whose calls are `inner`. It has `returned` once it has answered.
+        start: with `end` and `is_replay`, as in `Interval`.
+        call: the call that its node opens.
+        states: whatever is unusual about it, such as ``✕ failed``. A merged node names all states of its members.
+        details: further lines, such as an error's message, which only a node of its own shows.
+        agent: the name of the sub-agent whose calls are `inner`.
+        members: the items that it stands for, if it is `merged`.
     """
 
     kind: str
     name: str
-    title: str
-    detail: str = ""
-    states: list[str] = field(default_factory=list[str])
+    start: float = 0
+    end: float = 0
     tone: str = "ok"
     unsafe: bool = False
-    position: str | None = None
-    crossings: dict[str, str] = field(default_factory=dict[str, str])
+    is_replay: bool = False
+    call: Call | None = None
+    states: tuple[str, ...] = ()
+    details: Sequence[str] = ()
     agent: str = ""
-    inner: Flow = ()
-    returned: bool = False
+    inner: Sequence[Item] = ()
+    members: Sequence[Item] = ()
 
     @property
     def family(self) -> str:
         """The name without the numbers that tell the steps of a loop apart: ``fetch-*``."""
-        if self.kind == "tool":
+        if self.kind in ("model", "tool"):
             return self.name
-        return re.sub(r"\d+", "*", self.name)
+        return _NUMBER.sub("*", self.name)
+
+    @property
+    def has_failed(self) -> bool:
+        return self.tone == "bad" or _FAILED in self.states
+
+    def mark(self, state: str, tone: str) -> None:
+        self.states += (state,)
+        self.tone = min(self.tone, tone, key=_TONES.index)
 
 
-class Fan(NamedTuple):
-    lanes: list[Flow]
+class Part(NamedTuple):
+    """The items of a `Tenure`. `frame` names its process, and is empty if no other process has taken the run over."""
+
+    fence: Item | None
+    frame: str
+    items: list[Item]
+    refusals: list[Item]
 
 
-Flow = Sequence[Item | Fan]
+class Flow(NamedTuple):
+    """All items of a run and its sub-agents. `lacks_starts` is as in `Tenure`."""
 
-
-class _Branch(NamedTuple):
-    """Identifies a fan-out, and one of its lanes."""
-
-    fan: object
-    lane: object
-
-
-class _Placed(NamedTuple):
-    """An item, the nested lanes that it is in, and the sequences of its first record and its outcome."""
-
-    item: Item
-    path: tuple[_Branch, ...]
-    start: int
-    end: int
-
-
-def items_in(flow: Flow) -> Iterator[Item]:
-    """Yield the items of all lanes, without those of sub-agents."""
-    for stage in flow:
-        if isinstance(stage, Item):
-            yield stage
-            continue
-        for lane in stage.lanes:
-            yield from items_in(lane)
+    start: Item
+    parts: list[Part]
+    status: Item
+    lacks_starts: bool
 
 
 def flow_of(timeline: Timeline) -> Flow:
-    """Return the flow of a run and its sub-agents. The last item is the run's status."""
-    return _Reader(timeline).read()
+    """Read the items of a run from the story that its timeline shows."""
+    root = timeline.history
+    tenures = tenures_of(root, timeline.story())
+    reader = _ItemReader(timeline, tenures)
+    has_frames = any(handover.ended != "released" for handover in root.handovers)
+    parts: list[Part] = []
+    for tenure in tenures:
+        fence = _fence(tenure.handover, root) if tenure.handover else None
+        noun = "process" if len(tenure.processes) == 1 else "processes"
+        frame = f"{noun} {words.spans(tenure.processes)}" if has_frames else ""
+        parts.append(Part(fence, frame, reader.items(tenure.intervals), list(map(reader.refusal, tenure.refusals))))
+    fork = timeline.facts.fork
+    if fork and fork.of:
+        _mark_fork_point(parts, fork.of)
+    start = Item("start", sentence(timeline.head.title or timeline.head.run, LABEL_LENGTH), tone="quiet")
+    return Flow(start, parts, _status(timeline), any(tenure.lacks_starts for tenure in tenures))
 
 
-class _Reader:
-    def __init__(self, timeline: Timeline) -> None:
-        self._timeline = timeline
-        self._parts = {part.history: part for part in timeline.tree()}
-        self._outer: list[_Placed] = []
-        self._inner: dict[Item, list[_Placed]] = {}
-        self._below: dict[Call | None, list[_Placed]] = {None: self._outer}
+class _ItemReader:
+    def __init__(self, timeline: Timeline, tenures: list[Tenure]) -> None:
+        self._timelines = {part.history: part for part in timeline.tree()}
+        self._fenced: set[Tenure] = set()
+        for tenure, following in pairwise(tenures):
+            if following.handover and following.handover.ended != "released":
+                self._fenced.add(tenure)
+        if timeline.facts.no_holder or timeline.head.status in TERMINAL:
+            self._fenced.add(tenures[-1])
 
-    def read(self) -> Flow:
-        root = self._timeline.history
-        crossings: dict[str, str] = {}
-        fork = self._timeline.facts.fork
-        original = fork.of if fork else None
-        for moment in story_of(root):
-            if moment.handover and moment.handover.is_takeover:
-                crossings[f"fence: process {moment.handover.after.number}"] = "bad"
-            item = self._add(moment) if moment.history in self._parts else None
-            if item is None or item.kind == "input":
+    def items(self, intervals: Iterable[Interval]) -> list[Item]:
+        items: list[Item] = []
+        for interval in intervals:
+            call = interval.moment.event.call
+            if interval.moment.history not in self._timelines or (call and _is_implicit(call)):
                 continue
-            if original and moment.call and moment.history is root and not moment.call.is_copied:
-                crossings[f"fork: leaves {visible(original, 20)}"] = "replayed"
-                original = None
-            item.crossings = crossings
-            crossings = {}
-        for item, placed in self._inner.items():
-            item.inner = _arrange(placed, 0)
-        end = _status(self._timeline)
-        end.crossings = crossings
-        return [*_arrange(self._outer, 0), end]
+            item = self._call_item(interval, call) if call else _record_item(interval.moment)
+            item.start = interval.start
+            item.end = interval.end
+            items.append(item)
+        items.sort(key=lambda item: (item.start, item.end))
+        return items
 
-    def _add(self, moment: Moment) -> Item | None:
-        siblings = self._below[moment.under]
-        call = moment.call
-        seq = moment.event.seq
-        if call is None:
-            item = _rollback_item(moment)
-            if item is not None:
-                siblings.append(_Placed(item, (), seq, seq))
-            return item
-        self._below[call] = siblings  # only a sub-agent has a frame
-        if call.kind == "input" and call.own_position.endswith(f".{PROMPT}"):
-            return None
-        part = self._parts[moment.history]
-        item = _call_item(call, no_holder=part.facts.no_holder)
-        end = next((outcome.seq for outcome in call.events if outcome.is_outcome), seq)
-        if call.kind == "tool" and call.origin == "started":
-            end = moment.history.events[-1].seq
-        siblings.append(_Placed(item, _path(call, moment.history), seq, end))
-        sub_agent = part.children.get(call.child or "")
+    def _call_item(self, interval: Interval, call: Call) -> Item:
+        item = Item(call.kind, _name(call), call=call, is_replay=interval.is_replay)
+        item.unsafe = call.replay == "unsafe" and call.child is None
+        if interval.inner:
+            item.inner = self.items(interval.inner)
+        sub_agent = self._timelines[interval.moment.history].children.get(call.child or "")
         if sub_agent is not None:
             item.agent = visible(sub_agent.head.agent or call.name, LABEL_LENGTH)
-            item.returned = call.status == "completed"
-            self._below[call] = self._inner[item] = []
+        if call.kind == "input":
+            item.tone = "input"
+
+        origin = interval.origin
+        if origin != "ran":
+            is_at_work = origin in ("started", "ran again", "continued") and call.kind not in ("question", "sleep")
+            if is_at_work and not interval.moment.event.is_outcome and interval.tenure in self._fenced:
+                origin = "interrupted"
+            if not (origin == "started" and call.kind == "question"):
+                item.mark(words.origin(call, origin), words.ORIGINS[origin].tone)
+        if origin not in ("stopped", "skipped"):
+            _mark_outcome(item, interval, call)
+        elif interval.moment.event.error and origin == "skipped":
+            item.details = [_error_text(interval.moment.event.error)]
+        return item
+
+    def refusal(self, moment: Moment) -> Item:
+        claim = moment.event.claim
+        refused = next(refused for refused in self._timelines[moment.history].facts.refused if refused.claim == claim)
+        process = moment.history.process_of(claim)
+        assert process is not None, "the story has only the refusals of known claims"
+        what, state = words.refusal(refused.what)
+        item = Item("refusal", f"process {process.number} {what}", moment.place, moment.place)
+        item.mark(state, "bad")
         return item
 
 
-def _rollback_item(moment: Moment) -> Item | None:
-    record = moment.event.record
-    if isinstance(record, SagaFailed):
-        cause = sentence(f"{record.cause.type}: {record.cause.message}", LABEL_LENGTH)
-        return Item("rollback", "rollback", "rollback", cause, tone="bad")
-    call = compensated_call(moment)
-    if call is None or not isinstance(record, SagaCompensated):
-        return None
-    undone = _call_item(call)
-    flags = {"failed": record.error, "partial": record.partial, "skipped": record.skipped}
-    return Item(
-        "compensation",
-        f"compensate {undone.name}",
-        f"compensate {undone.title}",
-        states=[state for state, applies in flags.items() if applies],
-        tone="bad" if record.error else "compensated",
-        position=undone.position,
-    )
-
-
-def _path(call: Call, history: History) -> tuple[_Branch, ...]:
-    outer = _path(call.within, history) if call.within else ()
-    position = call.own_position
-    is_approval = call.kind == "question" and position != without_approval(position)
-    if is_approval:
-        position = without_approval(position)
-        approved = history.call_at(position)
-        if approved is not None:
-            return _path(approved, history)
-    if call.kind == "tool" or is_approval:
-        # The tools of one reply fan out. Those that code calls directly do so only if they overlap.
-        reply = position.rpartition(".")[0], call.attempt
-        fan = reply if call.call_id or is_approval else position
-        return *outer, _Branch(fan, position)
-    if call.kind == "model" and position != call.step:
-        return outer  # the tasks in which a library makes its requests are not the user's
-    return *outer, *_task_branches(call)
-
-
-def _task_branches(call: Call) -> Iterator[_Branch]:
-    """Yield a lane for each asyncio task around a call, and one for its place in `run.parallel`."""
-    record = call.events[0].record
-    fan_outs: Sequence[str] = getattr(record, "fan_outs", None) or ()
-    yield from map(_Branch, fan_outs, getattr(record, "branch", ()))
-    group = getattr(record, "parallel", None)
-    if group is not None:
-        yield _Branch(group, call.own_position)
-
-
-def _arrange(placed: Sequence[_Placed], depth: int) -> Flow:
-    """Arrange the items of one lane. Whatever starts before a fan-out has ended runs beside it."""
-    ends: dict[object, int] = {}
-    last_members: dict[object, int] = {}  # safe steps may share a record, and so a sequence
-    for index, member in enumerate(placed):
-        if depth < len(member.path):
-            fan = member.path[depth].fan
-            ends[fan] = max(member.end, ends.get(fan, 0))
-            last_members[fan] = index
-    if not ends:
-        return [member.item for member in placed]
-
-    stages: list[dict[_Branch | None, list[_Placed]]] = []
-    end = last_member = -1
-    for index, member in enumerate(placed):
-        if index > last_member and member.start >= end:
-            stages.append({})
-        branch = member.path[depth] if depth < len(member.path) else None
-        stages[-1].setdefault(branch, []).append(member)
-        if branch is not None:
-            end = max(end, ends[branch.fan])
-            last_member = max(last_member, last_members[branch.fan])
-
-    flow: list[Item | Fan] = []
-    for stage in stages:
-        lanes = [_arrange(members, depth + 1) for members in stage.values()]
-        if len(lanes) == 1:
-            flow += lanes[0]
-        else:
-            flow.append(Fan(lanes))
-    return flow
-
-
-def _call_item(call: Call, *, no_holder: bool = False) -> Item:
+def _is_implicit(call: Call) -> bool:
+    """Return True for the run's own prompt, which is its start, and for a time limit that has not expired."""
     if call.kind == "input":
-        mode = call.own_position if call.name == PROMPT else call.name.replace("_", "-")
-        name = visible(mode, LABEL_LENGTH)
-        title = sentence(f"{name}: {_message(call)}", LABEL_LENGTH)
-        return Item("input", name, title, tone="input", position=call.position)
+        return call.own_position == f"1.{PROMPT}"
+    return call.kind == "sleep" and _is_time_limit(call) and call.end is None
 
-    title = visible(call.position, LABEL_LENGTH)
-    approval = words.approval(call)
-    if approval:
-        name = title = approval
-    elif call.kind in ("model", "tool"):
-        name = "model" if call.kind == "model" else visible(call.name, LABEL_LENGTH)
-        title = f"{title} {name}"
-    else:
-        without_turn = re.sub(r"^(.*/)?\d+\.\d+(·\d+)?/|·\d+$", "", call.own_position)
-        name = visible(without_turn, LABEL_LENGTH)
-    origin = call.origin
-    if no_holder and origin == "started" and call.kind not in ("question", "sleep"):
-        origin = "interrupted"
-    word = words.ORIGINS[origin]
-    item = Item(call.kind, name, title, tone=word.tone, unsafe=call.replay == "unsafe", position=call.position)
-    if call.kind in ("question", "sleep") and not approval:
-        item.detail = call.kind
-    if call.kind == "question" and call.status == "open":
-        item.states.append("not answered")
-    elif origin != "ran":
-        item.states.append(words.origin(call, origin))
-    if call.status in ("failed", "unanswered") and origin not in ("stopped", "skipped"):
-        item.states.append(call.status)
-        retried = words.retried(call, origin)
-        item.tone = retried[0] if retried else "bad"
+
+def _is_time_limit(call: Call) -> bool:
+    first = call.events[0].record
+    return isinstance(first, Timer) and first.limit
+
+
+def _name(call: Call) -> str:
+    if call.kind == "model":
+        return "model"
+    if call.kind == "tool":
+        return visible(call.name, LABEL_LENGTH)
+    if call.kind == "input":
+        return visible(call.name, LABEL_LENGTH).replace("_", "-")
+    without_turn = _TURN_OR_REPEAT.sub("", call.own_position)
+    return words.approval(call) or visible(without_turn, LABEL_LENGTH)
+
+
+def _mark_outcome(item: Item, interval: Interval, call: Call) -> None:
+    event = interval.moment.event
+    if event.kind == "failed":
+        tone, retry = words.RETRIES[event.retry] if event.retry else ("bad", "")
+        item.mark(_FAILED, tone)
+        if retry:
+            item.mark(retry, tone)
+    if event.error and event.kind in ("failed", "unknown") and not interval.is_replay:
+        item.details = [_error_text(event.error)]
+    if interval.resolution:
+        item.mark(words.resolved(interval.resolution), "bad" if interval.resolution.outcome == "failed" else "again")
+    if call.kind == "sleep" and _is_time_limit(call) and event.is_outcome:
+        item.mark("✕ expired", "bad")
+    if call.kind != "question":
+        return
+    if event.kind != "returned":
+        item.mark("not answered", "bad" if event.kind == "unanswered" else "again")
+    elif words.approval(call) and not is_blob(event.value) and verdict(event.value) == "denied":
+        item.mark("✕ denied", "bad")
+
+
+def _error_text(error: ErrorInfo) -> str:
+    return sentence(words.in_short(error), LABEL_LENGTH)
+
+
+def _record_item(moment: Moment) -> Item:
+    record = moment.event.record
+    if moment.handover is not None:
+        return _fence(moment.handover, moment.history)
+    if isinstance(record, SagaFailed):
+        return Item("rollback", words.rollback(record.saga), tone="bad", details=[_error_text(record.cause)])
+    assert isinstance(record, SagaCompensated), "no other record without a call has an interval"
+    call = compensated_call(moment)
+    name = _name(call) if call else words.compensated(record, moment.history)
+    item = Item("compensation", f"↩ compensate {name}", tone="compensated", call=call)
+    if record.error:
+        item.mark(_FAILED, "bad")
+        item.details = [_error_text(record.error)]
+    if record.partial:
+        item.mark(words.PARTLY_COMPENSATED, "bad")
+    if record.skipped:
+        item.mark("∅ skipped", "quiet")
     return item
 
 
-def _message(call: Call) -> str:
-    return " ".join(written(call.events[-1].value).split())
+def _fence(handover: Handover, history: History) -> Item:
+    seq = handover.claim.seq
+    item = Item("fence", words.fence(handover, history), seq, seq, tone="fence")
+    if handover.ended == "released":
+        item.tone = "quiet"
+        item.details = [f"process {handover.before.number} had released the run"]
+    elif handover.ended == "abandoned":
+        item.mark(f"attempt {handover.fenced.attempt} was abandoned", "fence")
+    elif not handover.is_takeover:
+        item.mark(f"process {handover.after.number} claimed again", "fence")
+    return item
+
+
+def _mark_fork_point(parts: list[Part], original: str) -> None:
+    for part in parts:
+        for item in part.items:
+            if item.call and item.kind != "input" and not item.call.is_copied:
+                item.details = [*item.details, f"the fork leaves {visible(original, 20)} here"]
+                return
 
 
 def _status(timeline: Timeline) -> Item:
-    status = timeline.head.status
-    label = timeline.head.word
-    tone = "bad" if status in ("failed", "aborted", "halted") else "quiet"
-    item = Item("status", label, label, tone=tone)
+    head = timeline.head
+    item = Item("status", head.word, tone="bad" if head.status in ("failed", "aborted", "halted") else "quiet")
+    if head.status not in AT_WORK:
+        item.start = math.inf  # which makes it the newest node
     if timeline.facts.cause:
-        item.detail = sentence(timeline.facts.cause, LABEL_LENGTH)
+        item.details = [sentence(timeline.facts.cause, LABEL_LENGTH)]
+    if head.check:
+        item.mark(sentence(head.check, 4 * LABEL_LENGTH), "again")
     if timeline.facts.step.unjournaled:
-        item.states.append("not journaled")
+        item.mark("not journaled", "quiet")
     return item
+
+
+def notability(item: Item) -> tuple[int, bool]:
+    """Return a key that sorts the items first which a reader would least like to miss."""
+    return _TONES.index(item.tone), not item.unsafe
+
+
+def merged(items: Sequence[Item]) -> Item:
+    """Return one item for several. Its interval covers all of theirs, so its arrows are true of each."""
+    if len(items) == 1:
+        return items[0]
+    members = [member for item in items for member in item.members or [item]]
+    covered = list(with_inner(members))
+    notable = min(covered, key=notability)
+    is_replay = all(member.is_replay for member in members)
+    return Item(
+        kind=members[0].kind if len({member.kind for member in members}) == 1 else "calls",
+        name=members[0].name,
+        start=min(member.start for member in members),
+        end=max(member.end for member in members),
+        tone=notable.tone,
+        unsafe=not is_replay and any(item.unsafe for item in covered),
+        is_replay=is_replay,
+        call=notable.call,
+        members=members,
+    )
+
+
+def with_inner(items: Iterable[Item]) -> Iterator[Item]:
+    """Yield items, and those inside them at every depth."""
+    for item in items:
+        yield item
+        if item.inner:
+            yield from with_inner(item.inner)
+
+
+def label_of(item: Item, *, by_name: bool = False) -> list[str]:
+    """Return the lines of an item's node. `by_name` leaves out positions and arguments, as a folded graph does."""
+    members = item.members
+    if not members:
+        return [item.name if by_name else _title(item), *item.states, *item.details]
+    if item.is_replay:
+        # The frame of the process that ran these calls shows which of them are unsafe.
+        lines = [f"↺ {words.plural(len(members), 'call')} from the journal"]
+        for state, names in _names_by_state(with_inner(members)).items():
+            if state not in (_UNSAFE, _REPLAYED):
+                lines.append(f"{state}: {words.counted(names)}")
+        return [*lines, *item.details]
+
+    lines = _counted_names(members)
+    has_one_name = len({member.name for member in members}) == 1
+    border_suffices = len(lines) == 1 and all(member.unsafe for member in members)
+    if has_one_name and not by_name:
+        lines[0] = f"{_range_of(members)} {lines[0]}".strip()
+    for state, names in _names_by_state(members).items():
+        if state != _UNSAFE or not border_suffices:
+            lines.append(f"{state} ×{len(names):,}" if has_one_name else f"{state}: {words.counted(names)}")
+    inside = [inner for member in members for inner in with_inner(member.inner)]
+    lines += [f"{state} inside: {words.counted(names)}" for state, names in _names_by_state(inside).items()]
+    return [*lines, *item.details]
+
+
+def _title(item: Item) -> str:
+    call = item.call
+    if call is None or words.approval(call):
+        return item.name
+    position = visible(call.position, LABEL_LENGTH)
+    match item.kind:
+        case "input":
+            message = " ".join(written(call.events[-1].value).split())
+            return sentence(f"{item.name}: {message}", LABEL_LENGTH)
+        case "compensation" if call.kind == "tool":
+            return f"↩ compensate {position} {_name(call)}"
+        case "compensation":
+            return f"↩ compensate {position}"
+        case "model":
+            return f"{position} model"
+        case "tool":
+            return f"{position} {item.name}({_arguments(call)})"
+        case "step" if call.saga == call.name:
+            return f"{position} completed"
+        case "step":
+            arguments = _arguments(call)
+            return f"{position}({arguments})" if arguments else position
+        case "sleep" if _is_time_limit(call):
+            return f"time limit {position}"
+        case _:
+            return f"{item.kind} {position}"
+
+
+def _arguments(call: Call) -> str:
+    """Return the first values of a call's arguments. A plain step has none, because it stores only their digest."""
+    stored = call.start.value if call.start else None
+    if stored is None:
+        return ""
+    values = [stored]
+    if isinstance(stored, dict) and not (is_blob(stored) or "$type" in stored):
+        values = list(stored.values())
+    texts: list[str] = []
+    for value in values:
+        if sum(map(len, texts)) >= _ARGUMENT_LENGTH:
+            return ", ".join([*texts, "…"])
+        on_one_line = " ".join(value.split()) if isinstance(value, str) else value
+        texts.append(words.brief(on_one_line, _ARGUMENT_LENGTH))
+    return ", ".join(texts)
+
+
+def _counted_names(items: Sequence[Item]) -> list[str]:
+    names = Counter(item.name for item in items)
+    if len(names) > _LISTED_NAMES:
+        names = Counter(item.family for item in items)
+    lines = [name if count == 1 else f"{name} ×{count:,}" for name, count in names.most_common(_LISTED_NAMES)]
+    if len(names) > _LISTED_NAMES:
+        lines.append(f"and {words.plural(len(names) - _LISTED_NAMES, 'other name')}")
+    if len(names) > 1:
+        lines.insert(0, words.plural(len(items), "call"))
+    return lines
+
+
+def _range_of(items: Sequence[Item]) -> str:
+    """Return the first and the last position of some tool calls, such as ``2.1–2.5``."""
+    first = items[0].call
+    last = items[-1].call
+    if first is None or last is None or items[0].kind != "tool":
+        return ""
+    return f"{visible(first.position, LABEL_LENGTH)}–{visible(last.position.rpartition('/')[2])}"
+
+
+def _names_by_state(items: Iterable[Item]) -> dict[str, list[str]]:
+    names: dict[str, list[str]] = defaultdict(list)
+    for item in items:
+        for state in item.states:
+            names[state].append(item.name)
+        if item.unsafe:
+            names[_UNSAFE].append(item.name)
+    return names

@@ -1,148 +1,127 @@
-"""The graph of a run in two forms: a node for each call, or folded to a node for each name.
+"""The graph of a run in two forms: a node for each call in each process, or folded to a node for each name.
 
-Both fit the width of a notebook cell: what has no room becomes one counted node. Labels hold no times, process ids or
-record numbers, so the same journal gives the same graph on every machine.
+Both fit the width of a notebook cell: what has no room becomes one counted node. Labels hold no times or process ids,
+so the same journal gives the same graph on every machine.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import chain
 from typing import NamedTuple
 
-from agentbook.views.graph.flow import LABEL_LENGTH, Fan, Flow, Item, flow_of, items_in
-from agentbook.views.graph.formats import Cluster, Direction, Edge, Graph, Node, Shape
+from agentbook.base import system
+from agentbook.views.graph.flow import Flow, Item, Part, flow_of, label_of, merged, with_inner
+from agentbook.views.graph.formats import COLUMN_WIDTH, Cluster, Direction, Edge, Graph, Node, Shape
+from agentbook.views.graph.order import fitted, stages_of, successions, widths_of
 from agentbook.views.timeline.run_timeline import Timeline
-from agentbook.views.untrusted_text import sentence
 from agentbook.views.words import plural
 
 _FOLD_ABOVE = 40
 _COLUMNS = 4
 _MOST_NODES = 160  # Mermaid takes seconds for more, and refuses 500 edges
+_ROWS = (150, 74, 36, 18, 8, 2)  # the limits on the calls of one frame that are tried, until the nodes are few enough
 _MOST_NAMES = 40
 _MOST_TANGLED_NAMES = 5
 _EXTRA_EDGES = 7
-_LISTED_NAMES = 3
-_TONES = ("bad", "again", "compensated", "replayed", "quiet", "input", "ok")
-"""From the most notable to the least."""
-_SHAPES: dict[str, Shape] = {"input": "note", "start": "text", "status": "text", "join": "point"}
+_SHAPES: dict[str, Shape] = {
+    "input": "note",
+    "start": "text",
+    "status": "text",
+    "nothing": "text",
+    "join": "point",
+    "refusal": "dashed",
+}
+_OUTSIDE_OF_CALLS = ("start", "status", "fence", "refusal", "nothing")
 
 
-def forms_of(timeline: Timeline, direction: Direction = "TB") -> list[Graph]:
+def forms_of(timeline: Timeline) -> list[Graph]:
     """Return both forms of a run's graph, with the default form first."""
-    title = sentence(timeline.head.title or timeline.head.run, LABEL_LENGTH)
-    start = Item("start", title, title, tone="quiet")
     flow = flow_of(timeline)
-    rows = _MOST_NODES
-    calls = _Calls(direction, rows).draw([start, *flow])
-    while len(calls.nodes) > _MOST_NODES and rows > 1:
-        rows //= 2
-        calls = _Calls(direction, rows).draw([start, *flow])
-    folded = _Folded(direction).draw(start, [flow])
-    if len(calls.nodes) > _FOLD_ABOVE:
-        return [folded, calls]
-    return [calls, folded]
+    default = _draw(flow, None, "TB")
+    return [default, _draw(flow, not default.folded, "TB")]
 
 
 def of_run(timeline: Timeline, folded: bool | None = None, direction: Direction = "TB") -> Graph:
     """Return the graph of a run and its sub-agents. By default, it is folded if it is large."""
-    return next(graph for graph in forms_of(timeline, direction) if folded in (None, graph.folded))
+    with system.collecting_garbage_rarely():  # a long run makes many objects, none of which is garbage
+        return _draw(flow_of(timeline), folded, direction)
 
 
 def of_batch(timelines: Iterable[Timeline], direction: Direction = "TB") -> Graph:
-    """Return the folded graph of many runs. Its nodes open no call."""
+    """Return the folded graph of many runs. It has no frames and no replays, and its nodes open no call."""
     flows = [flow_of(timeline) for timeline in timelines]
-    title = plural(len(flows), "run")
-    graph = _Folded(direction).draw(Item("start", title, title, tone="quiet"), flows)
+    start = Item("start", plural(len(flows), "run"), tone="quiet")
+    graph = _Folded(direction, is_batch=True).draw(start, flows)
     return replace(graph, nodes=[replace(node, position=None) for node in graph.nodes])
 
 
-def _add_node(graph: Graph, item: Item, cluster: str | None = None) -> str:
-    lines = [item.title, *item.detail.split("\n")]
-    if item.unsafe:
-        lines.append("unsafe")
-    lines += item.states
-    shape = "box" if item.tone == "bad" else _SHAPES.get(item.kind, "box")
-    node_id = f"n{len(graph.nodes)}"
-    graph.nodes.append(Node(node_id, tuple(filter(None, lines)), shape, item.tone, item.unsafe, item.position, cluster))
-    return node_id
+def _draw(flow: Flow, folded: bool | None, direction: Direction) -> Graph:
+    if folded is False:
+        return _draw_calls(flow, direction)
+    if folded is None and not _is_long(flow):
+        calls = _draw_calls(flow, direction)
+        if len(calls.nodes) <= _FOLD_ABOVE:
+            return calls
+    return _Folded(direction).draw(flow.start, [flow])
 
 
-def _notability(item: Item) -> tuple[int, bool]:
-    return _TONES.index(item.tone), not item.unsafe
+def _is_long(flow: Flow) -> bool:
+    """Return True if so many calls follow each other that their nodes need not be made to be counted."""
+    return any(len(stages_of(item for item in part.items if not item.is_replay)) > _FOLD_ABOVE for part in flow.parts)
 
 
-def _counted(items: Sequence[Item]) -> Item:
-    """Return one item that stands for several, and opens the most notable of them."""
-    if len(items) == 1:
-        return items[0]
-    names = Counter(item.name for item in items)
-    if len(names) > _LISTED_NAMES:
-        names = Counter(item.family for item in items)
-    lines = [name if count == 1 else f"{name} ×{count:,}" for name, count in names.most_common(_LISTED_NAMES)]
-    if len(names) > _LISTED_NAMES:
-        lines.append(f"and {plural(len(names) - _LISTED_NAMES, 'other name')}")
-    if len(names) > 1:
-        lines.insert(0, plural(len(items), "call"))
-    states = Counter(chain.from_iterable(item.states for item in items))
-    unsafe = sum(item.unsafe for item in items)
-    if 0 < unsafe < len(items):
-        states["unsafe"] = unsafe
-    notable = min(items, key=_notability)
-    kind = notable.kind if len(names) == 1 else "calls"
-    return Item(
-        kind=kind,
-        name=lines[0],
-        title=lines[0],
-        detail="\n".join(lines[1:]),
-        states=[f"{state} ×{count:,}" for state, count in states.items()],
-        tone=notable.tone,
-        unsafe=unsafe == len(items),
-        position=notable.position,
-        crossings=_crossings(items),
+def _draw_calls(flow: Flow, direction: Direction) -> Graph:
+    for rows in _ROWS[:-1]:
+        calls = _Calls(direction, rows).draw(flow)
+        if len(calls.nodes) <= _MOST_NODES:
+            return calls
+    return _Calls(direction, _ROWS[-1]).draw(flow)
+
+
+def _add_node(graph: Graph, item: Item, cluster: str | None = None, columns: int = 2) -> str:
+    """Add an item's node, and return its id. `columns` is the room that its neighbors leave it."""
+    is_wide = columns > 1 and graph.direction in ("TB", "BT")
+    node = Node(
+        id=f"n{len(graph.nodes)}",
+        lines=tuple(label_of(item, by_name=graph.folded)),
+        shape=_SHAPES.get(item.kind, "box"),
+        tone=item.tone,
+        unsafe=item.unsafe,
+        position=item.call.position if item.call else None,
+        cluster=cluster,
+        width=2 * COLUMN_WIDTH if is_wide else COLUMN_WIDTH,
+        recency=max(item.start, 0 if item.end == math.inf else item.end),
     )
+    graph.nodes.append(node)
+    return node.id
 
 
-def _crossings(items: Iterable[Item]) -> dict[str, str]:
-    """Return the fences and fork points before items, and within their sub-agents."""
-    crossings: dict[str, str] = {}
-    for item in items:
-        crossings |= item.crossings | _crossings(items_in(item.inner))
-    return crossings
+def _add_cluster(graph: Graph, label: str, parent: str | None = None, *, is_process: bool = False) -> str:
+    cluster = Cluster(f"c{len(graph.clusters)}", label, parent, is_process)
+    graph.clusters.append(cluster)
+    return cluster.id
 
 
-def _narrowed(lanes: list[Flow], columns: int) -> list[Flow]:
-    """Fit lanes into `columns`: merge those that make the same calls, and then count the least notable together."""
-    if len(lanes) <= columns:
-        return lanes
-    alike: dict[object, list[Flow]] = {}
-    for lane in lanes:
-        calls = tuple((item.family, item.tone) for item in items_in(lane))
-        alike.setdefault((len(lane), calls), []).append(lane)
-    groups = sorted(alike.values(), key=lambda group: min(map(_notability, items_in(group[0]))))
-    if len(groups) <= columns:
-        return [_merged(group) for group in groups]
-    rest = list(items_in([Fan(group) for group in groups[columns - 1 :]]))
-    return [*map(_merged, groups[: columns - 1]), [_counted(rest)]]
+def _placeholder(part: Part) -> list[Item]:
+    """Return what the frame of a process shows instead of calls. A frame cannot be empty."""
+    text = "only model calls" if part.items else "no recorded call"
+    return [Item("nothing", text, 0, 1, tone="quiet")] if part.frame else []
 
 
-def _merged(lanes: list[Flow]) -> Flow:
-    if len(lanes) == 1:
-        return lanes[0]
-    return [_counted(list(items_in(stages))) for stages in zip(*lanes, strict=True)]
-
-
-def _crossing(edge: Edge, crossings: dict[str, str]) -> Edge:
-    """Mark an edge as the place of a fence or a fork."""
-    if not crossings:
-        return edge
-    *earlier, last = crossings
-    if len(earlier) > 1:
-        earlier = [earlier[0], "…"]
-    labels = [edge.label, *earlier, last]
-    return replace(edge, label=", ".join(filter(None, labels)), tone=crossings[last])
+def _legend(graph: Graph, flows: Sequence[Flow]) -> str:
+    sentences = {
+        "Arrow: ended before the next began.": not graph.folded,
+        "Arrow: followed, this many times.": graph.folded,
+        "Dashed: inside the call.": any(edge.tone == "quiet" for edge in graph.edges),
+        "Thick border: unsafe.": any(node.unsafe for node in graph.nodes),
+        "Blue: replayed or reused.": any(node.tone == "replayed" for node in graph.nodes),
+        "Old records lack some arrows.": any(flow.lacks_starts for flow in flows),
+    }
+    return " ".join(sentence for sentence, applies in sentences.items() if applies)
 
 
 class _Calls:
@@ -150,115 +129,146 @@ class _Calls:
 
     def __init__(self, direction: Direction, rows: int) -> None:
         self._graph = Graph(direction)
-        self._half = max(rows // 2, 1)
+        self._rows = rows
+        self._in_flight: set[str] = set()
 
     def draw(self, flow: Flow) -> Graph:
-        self._flow(flow, [], _COLUMNS, None)
-        return self._graph
+        graph = self._graph
+        tails = self._item(flow.start, [], _COLUMNS, None)
+        for part in flow.parts:
+            if part.fence is not None:
+                tails = self._item(part.fence, tails, _COLUMNS, None)
+            frame = _add_cluster(graph, part.frame, is_process=True) if part.frame else None
+            tails = self._items(part.items or _placeholder(part), tails, _COLUMNS, frame)
+            in_flight = [tail for tail in tails if tail.source in self._in_flight]
+            for refusal in part.refusals:
+                self._item(refusal, [replace(tail, tone="bad") for tail in in_flight or tails], 1, None)
+        self._item(flow.status, tails, _COLUMNS, None)
+        graph.legend = _legend(graph, [flow])
+        return graph
 
-    def _flow(self, flow: Flow, tails: list[Edge], columns: int, cluster: str | None) -> list[Edge]:
-        middle = flow[self._half : -self._half]
-        if middle:
-            flow = [*flow[: self._half], _counted(list(items_in(middle))), *flow[-self._half :]]
-        for stage in flow:
-            if isinstance(stage, Item):
-                tails = self._item(stage, tails, columns, cluster)
-                continue
-            lanes = _narrowed(stage.lanes, columns)
-            if len(tails) > 1 and len(lanes) > 1:
-                tails = self._item(Item("join", "join", "join"), tails, columns, cluster)
-            lane_tails: list[Edge] = []
-            for lane in lanes:
-                lane_tails += self._flow(lane, tails, columns // len(lanes), cluster)
-            tails = lane_tails
+    def _items(self, items: Sequence[Item], entry: list[Edge], columns: int, cluster: str | None) -> list[Edge]:
+        shown = fitted(items, columns, self._rows)
+        widths = widths_of(shown)
+        exits: dict[Item, list[Edge]] = {}
+        tails = entry
+        for earlier, later in successions(shown):
+            tails = [tail for item in earlier for tail in exits[item]] or entry
+            if len(tails) > 1 and len(later) > 1:
+                tails = self._item(Item("join", "join"), tails, columns, cluster)
+            for item in later:
+                exits[item] = self._item(item, tails, max(columns // widths[item], 1), cluster)
         return tails
 
     def _item(self, item: Item, tails: list[Edge], columns: int, cluster: str | None) -> list[Edge]:
-        node = _add_node(self._graph, item, cluster)
-        if (item.kind, item.name) == ("input", "steer"):
-            # A steer comes from outside. Several in a row form a chain, which keeps the graph narrow.
-            self._graph.edges += [replace(tail, target=node) for tail in tails if tail.tone == "input"]
-            return [*(tail for tail in tails if tail.tone != "input"), Edge(node, "", tone="input")]
-        edges = [replace(tail, target=node) for tail in tails]
-        if edges:
-            edges[0] = _crossing(edges[0], item.crossings)
-        self._graph.edges += edges
+        node = _add_node(self._graph, item, cluster, columns)
+        self._graph.edges += [replace(tail, target=node) for tail in tails]
+        if item.end == math.inf:
+            self._in_flight.add(node)
         if not item.inner:
             return [Edge(node, "")]
-        frame = Cluster(f"c{len(self._graph.clusters)}", item.agent, cluster)
-        self._graph.clusters.append(frame)
-        last = self._flow(item.inner, [Edge(node, "")], columns, frame.id)
-        if not item.returned:
-            return last
-        return [replace(tail, label="returns") for tail in last]
+        if item.agent:
+            cluster = _add_cluster(self._graph, item.agent, cluster)
+        # What follows a call also follows all that is inside it.
+        return self._items(item.inner, [Edge(node, "", tone="quiet")], columns, cluster)
 
 
 class _Name(NamedTuple):
-    """Identifies a node of the folded graph. `agent` is empty outside of sub-agents."""
+    """Identifies a node of the folded graph.
 
+    Attributes:
+        part: counts the fences before it, so that no node has calls from both sides of one.
+        agent: empty outside of sub-agents.
+    """
+
+    part: int
+    frame: str | None
     agent: str
-    kind: str
-    family: str
+    kind: str = ""
+    family: str = ""
 
 
 class _Folded:
-    """Draws a node for each name, and counts how often one followed another.
+    """Draws a node for each name in each process, and counts how often one directly followed another.
 
     A model call precedes almost every tool, so its node would hide which tool follows which. Only failed ones have one.
     """
 
-    def __init__(self, direction: Direction) -> None:
+    def __init__(self, direction: Direction, *, is_batch: bool = False) -> None:
         self._graph = Graph(direction, folded=True)
+        self._is_batch = is_batch
         self._items: dict[_Name, list[Item]] = {}
         self._depths: dict[_Name, int] = {}
-        self._transitions: list[tuple[list[_Name], _Name]] = []
-        self._totals = Counter[str]()
+        self._transitions = Counter[tuple[tuple[_Name, ...], _Name]]()
 
     def draw(self, start: Item, flows: Sequence[Flow]) -> Graph:
-        first = self._item(start, [], "")
+        graph = self._graph
+        items = with_inner(item for flow in flows for part in flow.parts for item in part.items)
+        requests = sum(item.kind == "model" and not item.is_replay for item in items)
+        start = replace(start, details=[plural(requests, "model call")] if requests else [])
+        first = self._add_item(start, (), _Name(0, None, ""))
         for flow in flows:
-            self._flow(flow, first, "")
-        totals = [plural(count, noun) for noun, count in self._totals.items()]
-        self._items[first[0]] = [replace(start, states=totals)]
+            self._add_flow(flow, first)
         ids: dict[_Name, str] = {}
         for names in self._groups():
-            item = _counted(list(chain.from_iterable(self._items[name] for name in names)))
-            states = item.states
-            if len(names) == 1 and names[0].agent:
-                states = [f"in {names[0].agent}", *states]
-            node = _add_node(self._graph, replace(item, title=item.name, states=states))
-            ids |= dict.fromkeys(names, node)
+            ids |= dict.fromkeys(names, self._add_group(names))
         counts = Counter[tuple[str, str]]()
-        for sources, target in self._transitions:
-            counts.update(sorted({(ids[source], ids[target]) for source in sources}))
+        for (sources, target), count in self._transitions.items():
+            counts.update({(ids[source], ids[target]): count for source in sources})
         self._add_edges(counts)
-        return self._graph
+        graph.legend = _legend(graph, flows)
+        return graph
 
-    def _flow(self, flow: Flow, tails: list[_Name], agent: str) -> list[_Name]:
-        for stage in flow:
-            if isinstance(stage, Item):
-                tails = self._item(stage, tails, agent)
-                continue
-            lane_tails: list[_Name] = []
-            for lane in stage.lanes:
-                lane_tails += self._flow(lane, tails, agent)
-            tails = list(dict.fromkeys(lane_tails))
+    def _add_flow(self, flow: Flow, tails: tuple[_Name, ...]) -> None:
+        outside = inside = _Name(0, None, "")
+        for number, part in enumerate(flow.parts):
+            items = self._shown(part.items)
+            if not self._is_batch:
+                frame = _add_cluster(self._graph, part.frame, is_process=True) if part.frame else None
+                outside = _Name(number, None, "")
+                inside = _Name(number, frame, "")
+                items = items or _placeholder(part)
+            if part.fence is not None:
+                fence = replace(part.fence, name="fence") if self._is_batch else part.fence
+                tails = self._add_item(fence, tails, outside)
+            tails = self._add_items(items, tails, inside)
+            for refusal in part.refusals:
+                self._add_item(refusal, tails, outside)
+        self._add_item(flow.status, tails, outside)
+
+    def _shown(self, items: Sequence[Item]) -> list[Item]:
+        shown = [item for item in items if not item.is_replay and (item.kind != "model" or item.has_failed)]
+        replayed = [item for item in items if item.is_replay]
+        if replayed and not self._is_batch:
+            shown.append(replace(merged(replayed), kind="replay", inner=()))
+        return shown
+
+    def _add_items(self, items: Sequence[Item], entry: tuple[_Name, ...], scope: _Name) -> tuple[_Name, ...]:
+        exits: dict[Item, tuple[_Name, ...]] = {}
+        tails = entry
+        for earlier, later in successions(items):
+            tails = tuple(dict.fromkeys(tail for item in earlier for tail in exits[item])) or entry
+            for item in later:
+                exits[item] = self._add_item(item, tails, scope)
         return tails
 
-    def _item(self, item: Item, tails: list[_Name], agent: str) -> list[_Name]:
-        for tone in item.crossings.values():
-            if tone == "bad":
-                self._totals["takeover"] += 1
-        if item.kind == "model":
-            self._totals["model call"] += 1
-            if item.tone != "bad":
-                return tails
-        name = _Name(agent, item.kind, item.family)
+    def _add_item(self, item: Item, tails: tuple[_Name, ...], scope: _Name) -> tuple[_Name, ...]:
+        name = _Name(scope.part, scope.frame, scope.agent, item.kind, item.family)
         if name not in self._items:
+            self._items[name] = []
             self._depths[name] = max((self._depths[tail] for tail in tails), default=0) + 1
-        self._items.setdefault(name, []).append(item)
-        self._transitions.append((tails, name))
-        return self._flow(item.inner, [name], item.agent)
+        self._transitions[tails, name] += 1
+        if not item.inner:
+            self._items[name].append(item)
+            return (name,)
+        self._items[name].append(replace(item, inner=()))  # those get their own nodes
+        return self._add_items(self._shown(item.inner), (name,), scope._replace(agent=item.agent or scope.agent))
+
+    def _add_group(self, names: list[_Name]) -> str:
+        item = merged(list(chain.from_iterable(self._items[name] for name in names)))
+        if len(names) == 1 and names[0].agent:
+            item = replace(item, details=[*item.details, f"in {names[0].agent}"])
+        return _add_node(self._graph, item, names[0].frame, columns=1)
 
     def _groups(self) -> list[list[_Name]]:
         """Return the names of each node. Rare names share one, if their row or the whole graph is full."""
@@ -267,7 +277,7 @@ class _Folded:
             items = self._items[name]
             return any(item.tone == "bad" or item.unsafe for item in items), len(items)
 
-        calls = [name for name in self._items if name.kind not in ("start", "status")]
+        calls = [name for name in self._items if name.kind not in _OUTSIDE_OF_CALLS]
         # A chain may be long, but each edge that skips a row or leads back takes width.
         pairs: set[tuple[_Name, _Name]] = set()
         for sources, target in self._transitions:
@@ -276,13 +286,13 @@ class _Folded:
         is_tangled = detours > 2 * _EXTRA_EDGES and len(calls) > 2 * _COLUMNS
         most = _MOST_TANGLED_NAMES if is_tangled else _MOST_NAMES
         rows = Counter[int]()
-        shared: dict[_Name, int] = {}
+        shared: dict[_Name, tuple[int, int]] = {}
         for name in sorted(calls, key=importance, reverse=True):
             depth = self._depths[name]
             if rows[depth] == _COLUMNS - 1 and not is_tangled:
-                shared[name] = depth
+                shared[name] = name.part, depth
             elif rows[depth] == _COLUMNS - 1 or rows.total() == most:
-                shared[name] = 0
+                shared[name] = name.part, 0
             else:
                 rows[depth] += 1
         groups: dict[object, list[_Name]] = {}
@@ -298,11 +308,13 @@ class _Folded:
         needed = {*ways_in.values(), *ways_out.values()}
         optional = [pair for pair in by_count if pair not in needed]
         omitted = set(optional[_EXTRA_EDGES:])
+        refusals = {node.id for node in self._graph.nodes if node.shape == "dashed"}
         for (source, target), count in counts.items():
             if (source, target) not in omitted:
                 width = round(1 + 1.5 * (count - 1) / counts[by_count[0]], 1)
                 label = f"{count:,}" if count > 1 else ""
-                self._graph.edges.append(Edge(source, target, label, width=width))
+                tone = "bad" if target in refusals else None
+                self._graph.edges.append(Edge(source, target, label, tone, width))
         if omitted:
             start = self._graph.nodes[0]
             self._graph.nodes[0] = replace(start, lines=(*start.lines, f"{plural(len(omitted), 'rare edge')} omitted"))

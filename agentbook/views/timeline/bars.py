@@ -63,18 +63,9 @@ def _executions(line: Line) -> Iterator[Bar]:
     for event in call.events:
         if event.kind == "started" and (event, event.claim) not in finished:
             yield _unfinished(event, line)
-        elif event.kind in ("returned", "failed", "unknown") and not event.reuses and not event.resolution:
+        elif event.kind in ("returned", "failed", "unknown") and event.ms is not None and not event.reuses:
             end = _seconds(event.at)
-            yield Bar(end - _duration(event, line) / 1000, end, "work")
-
-
-def _duration(outcome: Event, line: Line) -> float:
-    if outcome.ms is not None:
-        return outcome.ms
-    start = outcome.start or line.previous
-    if start is None or start.claim != outcome.claim:
-        return 0.0
-    return outcome.ms_since(start)
+            yield Bar(end - event.ms / 1000, end, "work")
 
 
 def _wait(call: Call, line: Line) -> Bar:

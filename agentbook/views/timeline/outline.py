@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal, Self
 
 from agentbook.durable.journal.records import Claim, Commit, Pause, SagaFailed
@@ -16,7 +16,7 @@ from agentbook.history.processes import Handover
 from agentbook.history.run_history import History
 from agentbook.history.story import Moment, compensated_call, story_of
 from agentbook.views.run_facts import RunFacts
-from agentbook.views.run_head import Head
+from agentbook.views.run_head import Head, with_uncompensated
 
 LineKind = Literal["call", "record", "fence", "refused", "attempt", "saga", "parallel"]
 
@@ -35,6 +35,11 @@ class RunTree:
     children: dict[str, Self] = field(default_factory=dict[str, Any])
 
     def adopt(self, child: Callable[[str], Self | None]) -> Self:
+        """Link the sub-agents, and return this run with the status line of the whole tree."""
+        self.link(child)
+        return replace(self, head=with_uncompensated(self.head, self.history))
+
+    def link(self, child: Callable[[str], Self | None]) -> Self:
         """Look up the sub-agents at every depth, link them to the calls that started them, and return this run."""
         seen = {self.facts.run}
         for part in self.tree():
@@ -48,6 +53,10 @@ class RunTree:
                     part.history.adopt(call, below.history)
                     part.children[call.child] = below
         return self
+
+    def story(self, since: int = 0) -> list[Moment]:
+        """Return `story_of` the run, with the refused writes that its book has heard of."""
+        return story_of(self.history, list(_refusals(self)), since)
 
     def tree(self) -> Iterator[Self]:
         """Yield this run, and then its sub-agents at every depth."""
@@ -63,7 +72,6 @@ class Line:
     Attributes:
         timeline: that of the run or sub-agent to which the line belongs.
         event: the line's first event. For a refused write, the claim of the process that tried it.
-        previous: the latest event before it in the same task. A safe step records no start, and began after this.
         turn: the turn of the root run.
         group: what the lines below a heading have in common. For a saga, that is its name.
         handover: what a fence stands for.
@@ -73,7 +81,6 @@ class Line:
     kind: LineKind
     timeline: RunTree
     event: Event
-    previous: Event | None = None
     below: list[Line] = field(default_factory=list["Line"])
     depth: int = 0
     turn: int = 1
@@ -133,11 +140,9 @@ class _Tree:
         self._parts = {part.history: part for part in timeline.tree()}
         self._below: dict[Call | None, list[Line]] = {None: self.lines}
         self._last_siblings: dict[Call | None, list[Line]] = {}
-        self._previous: dict[Event, Event | None] = {}
         self._retried: set[tuple[History, int]] = set()
-        story = story_of(timeline.history, list(_refusals(timeline)), since)
+        story = timeline.story(since)
         for history in {moment.history for moment in story}:
-            self._previous |= _previous_events(history.events_since(since))
             claims = history.claims.by_id.values()
             self._retried.update((history, claim.iteration) for claim in claims if claim.attempt > 1)
         self._early_fences = set(_early_fences(story))
@@ -149,7 +154,7 @@ class _Tree:
         event = moment.event
         part = self._parts[moment.history]
         if moment.call is not None:
-            line = Line("call", part, event, self._previous.get(event))
+            line = Line("call", part, event)
             self._below[moment.call] = line.below
             self._siblings(moment).append(line)
         elif moment.handover is not None:
@@ -216,25 +221,6 @@ def _refusals(timeline: RunTree) -> Iterator[Moment]:
             if event is not None:
                 after = math.inf if refused.after is None else refused.after
                 yield Moment(part.history, event, None, refused_after=after)
-
-
-def _previous_events(events: list[Event]) -> dict[Event, Event | None]:
-    """Return `Line.previous` for the first event of each call."""
-    previous: dict[Event, Event | None] = {}
-    before_fan_out: dict[object, Event | None] = {}
-    newest_of_task: dict[tuple[int, ...], Event] = {}
-    newest = None
-    for event in events:
-        if event.hidden:
-            continue
-        branch = event.call.branch if event.call else ()
-        if branch:
-            of_ancestors = (newest_of_task.get(branch[:length]) for length in range(len(branch) + 1))
-            newest = max(filter(None, of_ancestors), key=lambda earlier: earlier.at, default=None)
-        fan_out = _fan_out(event)
-        previous[event] = newest if fan_out is None else before_fan_out.setdefault(fan_out, newest)
-        newest = newest_of_task[branch] = event
-    return previous
 
 
 def _saga_of(moment: Moment) -> str | None:

@@ -283,10 +283,8 @@ def _remark(line: Line) -> Row:
 def _refused(line: Line) -> Row:
     refused = next(refused for refused in line.timeline.facts.refused if refused.claim == line.event.claim)
     notes = [Mark("it is unknown when this happened")] if refused.after is None else []
-    if not refused.what:
-        return Row("noticed the fence", cells=_own_cell(line, Mark("⊘ already fenced", "bad")), notes=notes)
-    cells = _own_cell(line, Mark("⊘ write refused", "bad"))
-    return Row(f"woke up with {visible(refused.what, 60)}", cells=cells, notes=notes)
+    label, state = words.refusal(refused.what)
+    return Row(label, cells=_own_cell(line, Mark(state, "bad")), notes=notes)
 
 
 def _own_cell(line: Line, mark: Mark) -> dict[int, Mark]:
@@ -296,7 +294,7 @@ def _own_cell(line: Line, mark: Mark) -> dict[int, Mark]:
 
 def _fence(handover: Handover, line: Line) -> Row:
     facts = line.timeline.facts
-    row = Row(f"fence at record {line.timeline.history.number_of(handover.claim.seq)}")
+    row = Row(words.fence(handover, line.timeline.history))
     if handover.before is handover.after:
         row.cells = _own_cell(line, Mark("claimed again"))
     else:

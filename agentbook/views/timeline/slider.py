@@ -43,6 +43,11 @@ class TableRequest(BaseModel):
     page: int | None = None
 
 
+def present_stop(timeline: Timeline) -> Message:
+    """Return what `slider.js` shows for the present. A table and a graph both carry these fields."""
+    return {"records": sum(len(part.history.records) for part in timeline.tree()), "caption": timeline.totals}
+
+
 def present(timeline: Timeline, page: int | None = None) -> Message:
     """Return a page of the current table."""
     return next(present_pages(timeline, page))
@@ -50,11 +55,7 @@ def present(timeline: Timeline, page: int | None = None) -> Message:
 
 def present_pages(timeline: Timeline, first: int | None = None) -> Iterator[Message]:
     """Yield the page that `present` returns, and then the other pages."""
-    table: Message = {
-        "type": "table",
-        "records": sum(len(part.history.records) for part in timeline.tree()),
-        "caption": timeline.totals,
-    }
+    table: Message = {"type": "table", **present_stop(timeline)}
     if timeline.history.state is not NO_STATE:
         table["variables"] = state.at_slider(timeline.history, is_present=True, is_marked=False)
     lines = outline(timeline)
@@ -94,27 +95,39 @@ class Past:
         """Return a page of the table after the slider's record `number`, with what a crash would do to each call."""
         return next(self.pages_at(number, page))
 
-    def pages_at(self, number: int, first: int | None = None) -> Iterator[Message]:
-        """Yield the page that `at` returns, and then the other pages of that table."""
+    def timeline_at(self, number: int) -> tuple[Timeline, Message]:
+        """Return the run as it was after the slider's record `number`, and what `slider.js` shows there."""
+        timeline, stop = self._move_to(number)
+        return timeline.adopt(self._parts.get), stop
+
+    def _move_to(self, number: int) -> tuple[Timeline, Message]:
         stops = self.stops
         if not stops:
-            yield present(self._advance(0, 0))
-            return
+            timeline = self._advance(0, 0)
+            return timeline, present_stop(timeline)
         number = min(max(number, 1), len(stops))
         seq, writer = stops[number - 1]
         timeline = self._advance(number, seq)
-        histories = {run: builder.history for run, builder in self._builders.items()}
-        current = histories[writer].events[-1]
+        history = self._builders[writer].history
         whose = "record" if writer == self._run else "sub-agent's record"
-        counted = f"{whose} {len(histories[writer].records):,} of {len(self._records[writer]):,}"
-        table: Message = {
-            "type": "table",
+        counted = f"{whose} {len(history.records):,} of {len(self._records[writer]):,}"
+        return timeline, {
             "record": number,
             "records": len(stops),
-            "caption": words.joined(counted, histories[writer].records[seq].kind),
-            "position": _newest_position(histories[writer].events),
-            **self._variables(histories, writer),
+            "caption": words.joined(counted, history.records[seq].kind),
+            "position": _newest_position(history.events),
         }
+
+    def pages_at(self, number: int, first: int | None = None) -> Iterator[Message]:
+        """Yield the page that `at` returns, and then the other pages of that table."""
+        timeline, stop = self._move_to(number)
+        if not self.stops:
+            yield present(timeline)
+            return
+        _, writer = self.stops[self._number - 1]
+        histories = {run: builder.history for run, builder in self._builders.items()}
+        current = histories[writer].events[-1]
+        table: Message = {"type": "table", **stop, **self._variables(histories, writer)}
         settled = self._settled
         predictions = predict_calls(timeline.history.events_since(settled.until), self._recovery, None, histories.get)
         turn = settled.lines[-1].turn if settled.lines else 1
@@ -152,9 +165,9 @@ class Past:
         for run, facts in self._facts.items():
             if run not in self._parts or facts.refused:
                 refused = tuple(write for write in facts.refused if write.after is not None and write.after < seq)
-                then = replace(facts, status=None, no_holder=False, silent=False, refused=refused)
+                then = replace(facts, status=None, cause="", no_holder=False, silent=False, refused=refused)
                 self._parts[run] = self._builders[run].build(then)
-        timeline = self._parts[self._run].adopt(self._parts.get)
+        timeline = self._parts[self._run].link(self._parts.get)
         for run, event in added:
             self._settled.add(event, self._builders[run].history, is_root=run == self._run)
             if run == self._run:

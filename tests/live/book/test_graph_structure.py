@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 
 from support import graph_runs
 
@@ -11,17 +12,12 @@ def lines(run):
     return str(run.graph()).splitlines()[1:]
 
 
-def test_safe_parallel_steps_fan_out_and_a_failed_one_keeps_its_node(new_book):
-    assert lines(graph_runs.fan_of_steps(new_book()))[:3] == [
-        "list → fetch-7, fetch-* ×49",
-        "fetch-7 · failed → report",
-        "fetch-* ×49 → report",
-    ]
-
-
-def test_each_gather_is_its_own_fan_out_with_a_lane_for_each_task(new_book):
-    found = lines(graph_runs.two_gathers(new_book()))
-    assert {"fetch → parse", "parse → join", "weather → join", "mail → finished", "print → finished"} <= set(found)
+def test_safe_parallel_steps_are_timed_and_fan_out_and_a_failed_one_keeps_its_node(new_book):
+    run = graph_runs.fan_of_steps(new_book())
+    assert {"fetch-7 · ✕ failed · ZeroDivisionError: division by zero → report", "fetch-* ×49 → report"} < set(
+        lines(run)
+    )
+    assert all(call.ms > 0 for call in run.calls())
 
 
 def test_gathers_in_two_cells_follow_each_other(new_book):
@@ -36,12 +32,10 @@ def test_gathers_in_two_cells_follow_each_other(new_book):
     assert sorted(lines(book.get("cells"))[:2]) == ["a → join", "b → join"]
 
 
-def test_compensations_follow_the_failure_in_reverse(new_book):
-    assert lines(graph_runs.rollback(new_book()))[2:5] == [
-        "car · unsafe · failed → rollback",
-        "rollback · ValueError: sold out → compensate hotel",
-        "compensate hotel → compensate flight",
-    ]
+def test_every_view_of_a_rollback_names_what_it_has_left(new_book):
+    run = graph_runs.rollback(new_book())
+    for view in (run.chat, run.timeline, run.graph(), run.graph(folded=True)):
+        assert re.search("not compensated: deposit( ·|$)", str(view), re.MULTILINE)
 
 
 def test_a_fork_marks_where_it_leaves_the_original(new_book):
@@ -49,7 +43,10 @@ def test_a_fork_marks_where_it_leaves_the_original(new_book):
     run.wait()
     fork = run.fork(at=run.calls()[-1])
     fork.wait()
-    assert lines(fork)[1] == "1.1 search · ↳ from the original → 2.0 model (fork: leaves first)"
+    assert lines(fork)[1:3] == [
+        "1.1 search() · ↳ from the original → 2.0 model",
+        "2.0 model · the fork leaves first here → finished",
+    ]
 
 
 def test_a_saga_without_a_name_is_not_called_saga_twice(new_book):

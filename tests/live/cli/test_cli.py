@@ -312,7 +312,7 @@ def test_calls_lists_the_calls_and_shows_the_request_of_one(book, cli):
 
 def test_graph_prints_each_format_and_names_them_if_asked_for_another(book, cli):
     two_turns(book)
-    assert cli("journal", "graph", "r").startswith("flowchart")
+    assert "flowchart TB" in cli("journal", "graph", "r")
     assert cli("journal", "graph", "r", "--format", "dot").startswith("digraph")
     assert "<svg" in cli("journal", "graph", "r", "--format", "svg")
     assert "mermaid" in cli("journal", "graph", "r", "--format", "png", code=2)

@@ -57,7 +57,7 @@ def test_the_answer_is_printed_and_only_another_text_pays_again(workspace):
     with ipython(workspace) as terminal:
         terminal.execute(SETUP)
         assert ANSWER in terminal.execute(TURN)
-        assert "flowchart LR" in terminal.execute(GRAPH)
+        assert "flowchart TB" in terminal.execute(GRAPH)
     assert payments(workspace.notebooks) == [FULL_REFUND]
 
     with ipython(workspace) as terminal:

@@ -65,9 +65,9 @@ def same_at_every_record(story, knowing):
         if knowing[at % len(knowing)] & 32:
             continue  # several records come at once
         facts = facts_of(part, knowing[at % len(knowing)])
-        grown = growing.build(facts)
+        grown = growing.build(facts).adopt({}.get)
         assert grown.to_html()
-        assert grown.head == timeline.build(part.records, facts).head
+        assert grown.head == timeline.build(part.records, facts).adopt({}.get).head
         assert chat.chat_of(talking, grown, facts) == chat.build(part.records, facts)
 
 

@@ -10,10 +10,11 @@ from collections import defaultdict
 from itertools import combinations, product
 
 import pytest
+from support.drawn_graphs import Drawing, departures_from_log, hidden_trouble, whole_drawing
 from support.program_hosts import HOSTS, World
 from support.saga_trees import Fault, lived_through, saga_tree, watched
 from support.tiers import times
-from support.told_stories import Drawing, Told, disagreements, in_timeline
+from support.told_stories import Told, disagreements, in_timeline
 
 from agentbook.views.timeline.slider import Past
 
@@ -48,16 +49,9 @@ def departures(run, program, ledger):
     in_time = [done for done in ledger if not done.is_late]
     yield from _wrong_origins(calls, program, ledger)
     shown = [what for what in dict.fromkeys(done.what for done in in_time) if what in places]
-    drawing = Drawing(run.graph(folded=False).to_dot(), calls)
-    nodes = {told: node for node, told in drawing.nodes.items()}
     for first, second in combinations(shown, 2):
-        if program.may_overlap(first, second):
-            continue
-        earlier, later = story[places[first][0]], story[places[second][0]]
-        if places[first][0] > places[second][0]:
+        if not program.may_overlap(first, second) and places[first][0] > places[second][0]:
             yield f"{first} happened before {second}, but is told after it"
-        elif not drawing.is_merged and nodes[later] not in drawing.after(nodes[earlier]):
-            yield f"{first} happened before {second}, but no arrows lead from one to the other"
     for done in in_time:
         takeover = Told("takeover", str(done.process))
         is_recorded = done.what in places and (done.what.startswith("undo") or story[places[done.what][-1]].origin)
@@ -109,7 +103,19 @@ def _wrong_origins(calls, program, ledger):
                 yield f"{call.position} is {origin} in process {process}, which has executed it"
 
 
+def misdrawn(run, program, log):
+    """Yield each way in which the graph of an ended run departs from the logged starts and ends, or hides trouble."""
+    calls = run.calls()
+    whole = whole_drawing(run)
+    yield from departures_from_log(whole, calls, program, log)
+    yield from whole.redundant_arrows()
+    for drawing in (whole, whole_drawing(run, columns=1), Drawing(run.graph(folded=True))):
+        yield from drawing.ways_around_fences()
+        yield from hidden_trouble(whole, drawing, calls)
+
+
 @pytest.mark.rule("one-story")
+@pytest.mark.rule("graph-is-true")
 def test_all_views_tell_what_happened_in_a_saga_with_sub_agents():
     for seed in seeds(STORIES):
         program = saga_tree(seed)
@@ -122,6 +128,10 @@ def test_all_views_tell_what_happened_in_a_saga_with_sub_agents():
             if run.refused:
                 wrong += misplaced_refusals(run, program, ledger, world.fenced_at)
             assert not wrong, f"SEED={seed}: {wrong[0]}\n{program}\n{faults}\n\n{run.timeline}\n\n{run.chat}"
+        for lived in (undisturbed, world):
+            run, _ = lived.seen[-1]
+            wrong = list(misdrawn(run, program, lived.log))
+            assert not wrong, f"SEED={seed}: {wrong[0]}\n{program}\n{faults}\n\n{run.graph(folded=False)}"
 
 
 def stale_stops(timeline):

@@ -20,7 +20,6 @@ from agentbook.durable.journal.records import (
 from agentbook.history.run_history import History
 from agentbook.history.story import call_tree
 from agentbook.views.chat import transcript
-from agentbook.views.graph.run_graph import of_run
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline.run_timeline import Timeline, TimelineBuilder, build
 
@@ -114,17 +113,6 @@ def test_all_views_tell_a_takeover_in_a_sub_agent_and_a_rollback_once_and_in_ord
         (None, "compensation of flight"),
     ]
     assert "\n      stay/1.2 room unsafe" in str(tree.chat())
-    graph = of_run(tree.timeline(), folded=False)
-    titles = {node.id: node.lines[0] for node in graph.nodes}
-    assert list(titles.values())[5:-1] == [
-        "stay/1.2 room",
-        "card",
-        "rollback",
-        "compensate stay/1.2 room",
-        "compensate flight",
-    ]
-    assert [titles[edge.target] for edge in graph.edges if "fence" in edge.label] == ["stay/1.1 find"]
-    assert "1 takeover" in of_run(tree.timeline(), folded=True).nodes[0].label
 
 
 def test_a_growing_chat_with_a_sub_agent_equals_one_that_is_built_at_once():

@@ -650,15 +650,19 @@ async def compensate_all(
         name = pending.start.name
         # An interceptor's result has no effect. The record is still needed: it makes an equal call another try.
         skipped = pending.child is None and pending.start.source is not None
+        started_after = named.writer.tail
         try:
             is_partial = not skipped and bool(await undo(pending))
         except (Signal, JournalError):
             raise
         except BaseException as error:  # noqa: BLE001 - user code: whatever it raises stops the rollback
-            await named.store_undo(pending.start.seq, error)
+            await named.store_undo(pending.start.seq, error, started_after=started_after)
             return RollbackResult(plan(written), error=error, failed=pending)
         failpoint("inside_undo", iteration, name)
-        written.append(await named.store_undo(pending.start.seq, partial=is_partial, skipped=skipped))
+        record = await named.store_undo(
+            pending.start.seq, started_after=started_after, partial=is_partial, skipped=skipped
+        )
+        written.append(record)
         failpoint("after_compensated", iteration, name)
 
 

@@ -85,7 +85,8 @@ def caller_fields(name: str, asked: str, task: CodeTask) -> dict[str, object]:
         fields["asked"] = asked
     if task.path:
         fields["branch"] = list(task.path)
-        fields["fan_outs"] = [fan_out.name_after(name) for fan_out in task.fan_outs]
+    if task.outer_fan_out is not None:
+        fields["fan_outs"] = [task.outer_fan_out.name_after(name)]
     return fields
 
 

@@ -113,6 +113,7 @@ class ModelCalls:
         usage: Callable[[Response], dict[str, JsonValue] | None] | None,
     ) -> dict[str, object]:
         """Send the request, and return the fields of its `ModelResponse`."""
+        started_after = self._writer.tail
         started = time.perf_counter()
         with tracing.model_span(new.model, {"agentbook.position": new.position}, self._writer.redactor.text) as span:
             try:
@@ -125,6 +126,7 @@ class ModelCalls:
                     error=error_info(error),
                     retriable=False,
                     raised=error_to_stored(error),
+                    started_after=started_after,
                     ms=ms_since(started),
                     **self._writer.fold.request_fields(new.parts),
                 )
@@ -139,6 +141,7 @@ class ModelCalls:
             "request": new.digest,
             "response": codec.encode(answer, "response"),
             "usage": None if cost is None else _USAGE.validate_python(cost),
+            "started_after": started_after,
             "ms": ms_since(started),
         }
 
@@ -155,20 +158,20 @@ class ModelCalls:
             with RequestPreview(self._journal.services.previews, new.position):
                 return await request()
         except asyncio.CancelledError:
-            self.note_cancelled(new.model, new.parts, ms_since(started), position=new.position)
+            self.note_cancelled(new.model, new.parts, position=new.position, ms=ms_since(started))
             raise
 
-    def note_cancelled(self, model: str, parts: Sequence[RequestPart], ms: float, **place: object) -> None:
+    def note_cancelled(self, model: str, parts: Sequence[RequestPart], **fields: object) -> None:
         """Keep a request that was in flight when the run was released or cancelled, for `record_cancelled`.
 
         Args:
-            place: the record's `position`, or its `name` and `role`.
+            fields: the record's timing, and its `position` or its `name` and `role`.
         """
         if not self._journal.stopped:
             return
         error = ErrorInfo(type="Stopped", message="the user stopped the answer before this request finished")
-        record = FailedRequest(position=0, model=model, error=error, retriable=True, stopped=True, ms=ms)
-        self._cancelled.append((record.model_copy(update=place), parts))
+        record = FailedRequest(position=0, model=model, error=error, retriable=True, stopped=True, ms=0)
+        self._cancelled.append((record.model_copy(update=fields), parts))
 
     def failures(self) -> list[FailedRequest]:
         """Return the failed requests of the current call since the run last halted; none once it has a response."""

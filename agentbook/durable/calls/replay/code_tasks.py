@@ -64,9 +64,6 @@ class TaskOwner(Protocol):
     ) -> asyncio.TimerHandle: ...
 
 
-_FAN_OUT_DEPTH = 4  # each level adds a name to a step's record, and a graph has no room for more
-
-
 class FanOut:
     """Sibling tasks whose lifetimes overlap, such as those of one `gather`."""
 
@@ -85,7 +82,7 @@ class CodeTask:
         parent: the task that started it; None for the root.
         path: its place in the tree: ``(2, 1)`` is the first child of the root's second child.
         children: how many tasks it has started.
-        fan_outs: the fan-out of each of the outermost tasks in `path`. Views draw the tasks of one side by side.
+        outer_fan_out: that of the outermost task in `path`. The timeline lists the tasks of one together.
         started: the `logical_time` of its start, up to which it shares its parent's counts.
         waited: the `logical_time` of its latest durable sleep or question. In
             ``while True: await run.step("bill", bill); await run.sleep(…)`` the second bill must not be skipped.
@@ -109,7 +106,7 @@ class CodeTask:
         "callbacks",
         "children",
         "execution",
-        "fan_outs",
+        "outer_fan_out",
         "overdue",
         "parent",
         "path",
@@ -128,7 +125,7 @@ class CodeTask:
         self.callbacks: int = 0 if parent is None else parent.callbacks
         self.overdue = self.after_block = False
         self.children = self.waited = 0
-        self.fan_outs: tuple[FanOut, ...] = ()
+        self.outer_fan_out: FanOut | None = None
         self._fan_out: FanOut | None = None  # that of its children, until all of them have ended
         self._ended_children = 0
         self.unsafe_steps: Iterable[str] = ()
@@ -141,7 +138,7 @@ class CodeTask:
             self._fan_out = FanOut()
         self.children += 1
         child = CodeTask(self.execution, (*self.path, self.children), self)
-        child.fan_outs = (*self.fan_outs, self._fan_out)[:_FAN_OUT_DEPTH]
+        child.outer_fan_out = self.outer_fan_out or self._fan_out
         self.execution.tasks.add(child)
         return child
 
