@@ -34,7 +34,7 @@ def python(folder: Path, *arguments: str) -> None:
         "AGENTBOOK_SERVER_GRACE": "2",
         # On a busy machine a stalled process must not discover the fence through a heartbeat first.
         "AGENTBOOK_ACK_WAIT": str(NEVER),
-        # The outputs must be the same without Graphviz installed.
+        # The graphs must be drawn without a `dot` of the system.
         "PATH": os.pathsep.join(each for each in os.get_exec_path() if not shutil.which("dot", path=each)),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
     }

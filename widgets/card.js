@@ -88,10 +88,7 @@ export class Card {
     this.slider?.setPlaying(false);
     if (name !== "graph") this.parts.get("graph")?.hide();
     if (name === "chat" || !this.ready) return;
-    if (!this.parts.has(name)) {
-      this.expect(`${this.id}.${name}`);
-      this.mount(name, name === "graph" ? GraphTab : TimelineTab, this.panes.get(name));
-    }
+    if (!this.parts.has(name)) this.mount(name, name === "graph" ? GraphTab : TimelineTab, this.panes.get(name));
     this.parts.get(name).show();
   }
 
@@ -116,7 +113,10 @@ export class Card {
    */
   mount(part, View, element) {
     const host = {
-      send: (message) => this.model.send({ id: `${this.id}.${part}`, ...message, part }),
+      send: (message) => {
+        if (message.type === "snapshot" && this.panes.has(part)) this.expect(`${this.id}.${part}`);
+        this.model.send({ id: `${this.id}.${part}`, ...message, part });
+      },
       openCall: (position) => this.drawer.open(position),
       slider: this.slider,
     };

@@ -71,7 +71,8 @@ export class Drawer {
       this.root.replaceChildren(make("div", { class: "ab-drawn" }, bdi(reply.title), close), panel.root);
       this.root.setAttribute("aria-label", reply.title);
       this.root.hidden = false;
-      this.root.focus();
+      this.root.focus({ preventScroll: true }); // scrolling would center the drawer, and push its call out of sight
+      this.root.scrollIntoView?.({ block: "nearest" });
       onOpen(panel);
     });
   }

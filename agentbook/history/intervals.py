@@ -165,7 +165,7 @@ class _IntervalReader:
     def _interrupt(self, moment: Moment, seq: int) -> None:
         """End the calls that are in flight when an attempt ends."""
         for interval in self._since_commit.pop((moment.history, self._tenure_of(moment)), []):
-            if interval.end == math.inf:
+            if interval.start < seq and interval.end == math.inf:
                 interval.end = seq
 
     def _replay(self, moment: Moment, claim: Claim) -> None:
@@ -212,8 +212,8 @@ class _IntervalReader:
             latest.end = event.seq
         else:
             start = self._start_before(moment)
-            if latest is not None:
-                latest.end = min(latest.end, start - _BETWEEN)
+            if latest is not None and latest.start < start and latest.end == math.inf:
+                latest.end = start - _BETWEEN  # a wait has ended that execution
             self._add(Interval(moment, tenure, origin, start, event.seq))
         self._last_of_task[_task_of(moment)] = event.seq
 
@@ -223,7 +223,7 @@ class _IntervalReader:
         elif previous is not None:
             previous.end = min(previous.end, moment.event.seq - 1)
         if call.kind == "sleep":  # most sleeps record no end
-            interval.end = moment.history.slept_until.get(call, math.inf)
+            interval.end = max(moment.history.slept_until.get(call, math.inf), moment.event.seq)
         self._add(interval)
 
     def _start_before(self, outcome: Moment) -> float:
@@ -234,7 +234,7 @@ class _IntervalReader:
             return record.seq - _BETWEEN
         started_after: int | None = getattr(record, "started_after", None)
         if started_after is not None:
-            return started_after + _BETWEEN
+            return min(started_after, record.seq - 1) + _BETWEEN  # an imported file may say anything
         claimed_at = self._claimed_at[outcome.history]
         if event.start is not None:
             return max(event.start.seq, claimed_at) + _BETWEEN
@@ -292,6 +292,4 @@ def _task_of(moment: Moment) -> object:
     call = moment.event.call
     if call is None:
         return moment.history
-    record = moment.event.record
-    branch = tuple(record.branch) if record.kind == "step.error" else ()  # its call may have no other record
-    return moment.history, call.within, call.branch or branch
+    return moment.history, call.within, call.branch

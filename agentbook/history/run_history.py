@@ -363,9 +363,9 @@ class History:
             heappush(self._sleeps, (record.wake_at, record.seq, event.call))
         ends_run = isinstance(record, Commit) and record.action in ("complete", "abort")
         while self._sleeps and (ends_run or self._sleeps[0][0] <= record.at):
-            _, seq, sleep = heappop(self._sleeps)
+            _, _, sleep = heappop(self._sleeps)
             sleep.elapsed = True
-            self.slept_until[sleep] = max([seq, *self._seqs[-1:]])
+            self.slept_until[sleep] = self._seqs[-1] if self._seqs else 0
 
     def _call(self, kind: CallKind, record: Record, key: str, *identity: object) -> Call:
         identity = (kind, key, *identity)
@@ -486,7 +486,7 @@ class History:
             event.hidden = role is None and not call.order
         if isinstance(record, StepAttempt | StepValue):
             call.saga = record.saga or call.saga
-            call.branch = tuple(record.branch) or call.branch
+        call.branch = tuple(record.branch) or call.branch
         return call
 
     def _read_role(self, event: Event, role: Role, key: str) -> CallKind:

@@ -71,11 +71,16 @@ def listings_of(call: Call) -> tuple[tuple[str, str], ...]:
 def invocation_of(call: Call) -> str:
     """Return the name and the arguments of a tool call, as its row shows them."""
     limit = _EXCERPT if len(_arguments(call)) == 1 else _IN_ROW
+    return words.call(call.name, call.start.value if call.start else None, excerpts_of(call, limit))
+
+
+def excerpts_of(call: Call, limit: int) -> dict[str, str]:
+    """Return the start of each of the `listed_arguments` on one line of `limit` characters, by its name."""
     excerpts: dict[str, str] = {}
     for name, text in listed_arguments(call).items():
         language = language_of(name, text, runs_code=call.runs_code)
         excerpts[name] = sentence(_on_one_line(text, language), limit)
-    return words.call(call.name, call.start.value if call.start else None, excerpts)
+    return excerpts
 
 
 def _on_one_line(text: str, language: str | None) -> str:

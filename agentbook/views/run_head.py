@@ -186,7 +186,7 @@ class HeadBuilder:
 
 def with_uncompensated(head: Head, history: History) -> Head:
     """Add to a status line which effects the rollbacks of a run and its sub-agents have left."""
-    names = words.counted(visible(name, 60) for name in uncompensated_in(history))
+    names = words.counted((visible(name, 60) for name in uncompensated_in(history)), words.NAMES_OF_TROUBLE)
     if not names:
         return head
     # No record says that a call lacks a compensation, or that a rollback has ended.

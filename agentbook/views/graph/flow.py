@@ -15,13 +15,14 @@ from typing import NamedTuple
 
 from agentbook.durable.journal.approval_requests import verdict
 from agentbook.durable.journal.payloads import is_blob
-from agentbook.durable.journal.records import TERMINAL, ErrorInfo, SagaCompensated, SagaFailed, Timer
+from agentbook.durable.journal.records import TERMINAL, SagaCompensated, SagaFailed, Timer
 from agentbook.history.calls import PROMPT, Call
 from agentbook.history.intervals import Interval, Tenure, tenures_of
 from agentbook.history.processes import Handover
 from agentbook.history.run_history import History
 from agentbook.history.story import Moment, compensated_call
 from agentbook.views import words
+from agentbook.views.listings import excerpts_of
 from agentbook.views.run_head import AT_WORK
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.untrusted_text import sentence, visible
@@ -74,10 +75,6 @@ class Item:
         if self.kind in ("model", "tool"):
             return self.name
         return _NUMBER.sub("*", self.name)
-
-    @property
-    def has_failed(self) -> bool:
-        return self.tone == "bad" or _FAILED in self.states
 
     def mark(self, state: str, tone: str) -> None:
         self.states += (state,)
@@ -165,7 +162,13 @@ class _ItemReader:
         if origin not in ("stopped", "skipped"):
             _mark_outcome(item, interval, call)
         elif interval.moment.event.error and origin == "skipped":
-            item.details = [_error_text(interval.moment.event.error)]
+            item.details = [words.in_short(interval.moment.event.error)]
+        if origin == "from the journal" and interval.is_replay:
+            item.tone = "replayed"  # even for an error, which is red in the process that has raised it
+        if len(interval.tenure.processes) > 1 and interval.moment.event is call.end and not interval.is_replay:
+            replayers = {number for number, later in call.origins.items() if later == "from the journal"}
+            if replayers & interval.tenure.processes:  # these have no frames of their own
+                item.mark(f"replayed by process {words.spans(replayers & interval.tenure.processes)}", "ok")
         return item
 
     def refusal(self, moment: Moment) -> Item:
@@ -210,7 +213,7 @@ def _mark_outcome(item: Item, interval: Interval, call: Call) -> None:
         if retry:
             item.mark(retry, tone)
     if event.error and event.kind in ("failed", "unknown") and not interval.is_replay:
-        item.details = [_error_text(event.error)]
+        item.details = [words.in_short(event.error)]
     if interval.resolution:
         item.mark(words.resolved(interval.resolution), "bad" if interval.resolution.outcome == "failed" else "again")
     if call.kind == "sleep" and _is_time_limit(call) and event.is_outcome:
@@ -221,10 +224,8 @@ def _mark_outcome(item: Item, interval: Interval, call: Call) -> None:
         item.mark("not answered", "bad" if event.kind == "unanswered" else "again")
     elif words.approval(call) and not is_blob(event.value) and verdict(event.value) == "denied":
         item.mark("✕ denied", "bad")
-
-
-def _error_text(error: ErrorInfo) -> str:
-    return sentence(words.in_short(error), LABEL_LENGTH)
+    elif not words.approval(call):
+        item.details = [f"answered {words.yes_or_no(event.value) or words.brief(event.value, _ARGUMENT_LENGTH)}"]
 
 
 def _record_item(moment: Moment) -> Item:
@@ -232,14 +233,14 @@ def _record_item(moment: Moment) -> Item:
     if moment.handover is not None:
         return _fence(moment.handover, moment.history)
     if isinstance(record, SagaFailed):
-        return Item("rollback", words.rollback(record.saga), tone="bad", details=[_error_text(record.cause)])
+        return Item("rollback", words.rollback(record.saga), tone="bad", details=[words.in_short(record.cause)])
     assert isinstance(record, SagaCompensated), "no other record without a call has an interval"
     call = compensated_call(moment)
     name = _name(call) if call else words.compensated(record, moment.history)
     item = Item("compensation", f"↩ compensate {name}", tone="compensated", call=call)
     if record.error:
         item.mark(_FAILED, "bad")
-        item.details = [_error_text(record.error)]
+        item.details = [words.in_short(record.error)]
     if record.partial:
         item.mark(words.PARTLY_COMPENSATED, "bad")
     if record.skipped:
@@ -276,7 +277,7 @@ def _status(timeline: Timeline) -> Item:
     if timeline.facts.cause:
         item.details = [sentence(timeline.facts.cause, LABEL_LENGTH)]
     if head.check:
-        item.mark(sentence(head.check, 4 * LABEL_LENGTH), "again")
+        item.mark(head.check, "again")
     if timeline.facts.step.unjournaled:
         item.mark("not journaled", "quiet")
     return item
@@ -294,13 +295,14 @@ def merged(items: Sequence[Item]) -> Item:
     members = [member for item in items for member in item.members or [item]]
     covered = list(with_inner(members))
     notable = min(covered, key=notability)
+    is_trouble = notable.tone in ("fence", "bad", "again")
     is_replay = all(member.is_replay for member in members)
     return Item(
         kind=members[0].kind if len({member.kind for member in members}) == 1 else "calls",
         name=members[0].name,
         start=min(member.start for member in members),
         end=max(member.end for member in members),
-        tone=notable.tone,
+        tone=notable.tone if is_trouble or all(item.tone == notable.tone for item in members) else "ok",
         unsafe=not is_replay and any(item.unsafe for item in covered),
         is_replay=is_replay,
         call=notable.call,
@@ -326,7 +328,7 @@ def label_of(item: Item, *, by_name: bool = False) -> list[str]:
         lines = [f"↺ {words.plural(len(members), 'call')} from the journal"]
         for state, names in _names_by_state(with_inner(members)).items():
             if state not in (_UNSAFE, _REPLAYED):
-                lines.append(f"{state}: {words.counted(names)}")
+                lines.append(f"{state}: {_listed(names)}")
         return [*lines, *item.details]
 
     lines = _counted_names(members)
@@ -336,9 +338,9 @@ def label_of(item: Item, *, by_name: bool = False) -> list[str]:
         lines[0] = f"{_range_of(members)} {lines[0]}".strip()
     for state, names in _names_by_state(members).items():
         if state != _UNSAFE or not border_suffices:
-            lines.append(f"{state} ×{len(names):,}" if has_one_name else f"{state}: {words.counted(names)}")
+            lines.append(f"{state} ×{len(names):,}" if has_one_name else f"{state}: {_listed(names)}")
     inside = [inner for member in members for inner in with_inner(member.inner)]
-    lines += [f"{state} inside: {words.counted(names)}" for state, names in _names_by_state(inside).items()]
+    lines += [f"{state} inside: {_listed(names)}" for state, names in _names_by_state(inside).items()]
     return [*lines, *item.details]
 
 
@@ -375,16 +377,23 @@ def _arguments(call: Call) -> str:
     stored = call.start.value if call.start else None
     if stored is None:
         return ""
-    values = [stored]
-    if isinstance(stored, dict) and not (is_blob(stored) or "$type" in stored):
-        values = list(stored.values())
+    if not isinstance(stored, dict) or is_blob(stored) or "$type" in stored:
+        return words.brief(stored, _ARGUMENT_LENGTH)
+    limit = 2 * _ARGUMENT_LENGTH if len(stored) == 1 else _ARGUMENT_LENGTH
+    excerpts = excerpts_of(call, limit)
     texts: list[str] = []
-    for value in values:
+    for name, value in stored.items():
         if sum(map(len, texts)) >= _ARGUMENT_LENGTH:
             return ", ".join([*texts, "…"])
-        on_one_line = " ".join(value.split()) if isinstance(value, str) else value
-        texts.append(words.brief(on_one_line, _ARGUMENT_LENGTH))
+        texts.append(excerpts.get(name) or words.brief(value, limit))
     return ", ".join(texts)
+
+
+def _listed(names: list[str]) -> str:
+    """List all names if they are few, and otherwise count their families."""
+    if len(set(names)) > words.NAMES_OF_TROUBLE:
+        names = [_NUMBER.sub("*", name) for name in names]
+    return words.counted(names, words.NAMES_OF_TROUBLE)
 
 
 def _counted_names(items: Sequence[Item]) -> list[str]:

@@ -40,6 +40,9 @@ Shape = Literal["box", "dashed", "note", "text", "point"]
 COLUMN_WIDTH = 21
 """The characters in a line of a label, with which four nodes fit side by side into a notebook cell."""
 
+INSIDE = "quiet"
+"""The tone of an edge from a call to the first calls inside it."""
+
 _FONT_SIZE = 13
 _SMALLEST_FONT_SIZE = 11
 _TITLE_WIDTH = 19
@@ -114,8 +117,8 @@ class Node:
     @property
     def label(self) -> str:
         """The label on one line. It also says what a drawing shows as a thick border."""
-        lines = [*self.lines, "unsafe"] if self.unsafe else self.lines
-        return " · ".join(dict.fromkeys(lines))
+        label = " · ".join(self.lines)
+        return f"{label} · unsafe" if self.unsafe and " · unsafe" not in label else label
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,6 +286,8 @@ class Graph:
 
 
 def _target_text(edge: Edge, name: str) -> str:
+    if edge.tone == INSIDE:
+        name = f"inside: {name}"
     return f"{name} ({edge.label})" if edge.label else name
 
 

@@ -74,12 +74,14 @@ def fitted(items: Sequence[Item], columns: int, rows: int) -> list[Item]:
 
 def _narrowed(items: list[Item], columns: int) -> list[Item]:
     """Where too many items are in flight, merge those with the same name and state, and then the least notable."""
-    kept, crowded = _split_crowded(items, columns)
+    roomy = set(_split_crowded(items, columns)[0])
     alike: dict[object, list[Item]] = defaultdict(list)
-    for item in crowded:
+    for item in items:
         alike[item.kind, item.family, item.tone].append(item)
+    kept: list[Item] = []
     for group in alike.values():
-        kept += map(merged, stages_of(group))
+        for overlapping in stages_of(group):
+            kept += overlapping if roomy.issuperset(overlapping) else [merged(overlapping)]
 
     kept, crowded = _split_crowded(kept, columns)
     in_flight: list[Item] = []

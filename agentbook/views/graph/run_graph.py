@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from agentbook.base import system
 from agentbook.views.graph.flow import Flow, Item, Part, flow_of, label_of, merged, with_inner
-from agentbook.views.graph.formats import COLUMN_WIDTH, Cluster, Direction, Edge, Graph, Node, Shape
+from agentbook.views.graph.formats import COLUMN_WIDTH, INSIDE, Cluster, Direction, Edge, Graph, Node, Shape
 from agentbook.views.graph.order import fitted, stages_of, successions, widths_of
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.words import plural
@@ -112,11 +112,15 @@ def _placeholder(part: Part) -> list[Item]:
     return [Item("nothing", text, 0, 1, tone="quiet")] if part.frame else []
 
 
+def _is_ordinary_request(item: Item) -> bool:
+    return item.kind == "model" and item.tone != "bad" and not item.details
+
+
 def _legend(graph: Graph, flows: Sequence[Flow]) -> str:
     sentences = {
         "Arrow: ended before the next began.": not graph.folded,
-        "Arrow: followed, this many times.": graph.folded,
-        "Dashed: inside the call.": any(edge.tone == "quiet" for edge in graph.edges),
+        "Arrow: began next, this many times.": graph.folded,
+        "Dashed: inside the call.": any(edge.tone == INSIDE for edge in graph.edges),
         "Thick border: unsafe.": any(node.unsafe for node in graph.nodes),
         "Blue: replayed or reused.": any(node.tone == "replayed" for node in graph.nodes),
         "Old records lack some arrows.": any(flow.lacks_starts for flow in flows),
@@ -170,7 +174,7 @@ class _Calls:
         if item.agent:
             cluster = _add_cluster(self._graph, item.agent, cluster)
         # What follows a call also follows all that is inside it.
-        return self._items(item.inner, [Edge(node, "", tone="quiet")], columns, cluster)
+        return self._items(item.inner, [Edge(node, "", tone=INSIDE)], columns, cluster)
 
 
 class _Name(NamedTuple):
@@ -188,10 +192,14 @@ class _Name(NamedTuple):
     family: str = ""
 
 
+_Tails = tuple[_Name, ...]
+"""The names that the next item follows."""
+
+
 class _Folded:
     """Draws a node for each name in each process, and counts how often one directly followed another.
 
-    A model call precedes almost every tool, so its node would hide which tool follows which. Only failed ones have one.
+    A model call precedes almost every tool, so its node would hide which tool follows which. Only unusual ones stay.
     """
 
     def __init__(self, direction: Direction, *, is_batch: bool = False) -> None:
@@ -199,7 +207,8 @@ class _Folded:
         self._is_batch = is_batch
         self._items: dict[_Name, list[Item]] = {}
         self._depths: dict[_Name, int] = {}
-        self._transitions = Counter[tuple[tuple[_Name, ...], _Name]]()
+        self._tones: dict[tuple[_Name, _Name], str] = {}
+        self._transitions = Counter[tuple[_Tails, _Name]]()
 
     def draw(self, start: Item, flows: Sequence[Flow]) -> Graph:
         graph = self._graph
@@ -215,11 +224,11 @@ class _Folded:
         counts = Counter[tuple[str, str]]()
         for (sources, target), count in self._transitions.items():
             counts.update({(ids[source], ids[target]): count for source in sources})
-        self._add_edges(counts)
+        self._add_edges(counts, {(ids[source], ids[target]): tone for (source, target), tone in self._tones.items()})
         graph.legend = _legend(graph, flows)
         return graph
 
-    def _add_flow(self, flow: Flow, tails: tuple[_Name, ...]) -> None:
+    def _add_flow(self, flow: Flow, tails: _Tails) -> None:
         outside = inside = _Name(0, None, "")
         for number, part in enumerate(flow.parts):
             items = self._shown(part.items)
@@ -233,36 +242,39 @@ class _Folded:
                 tails = self._add_item(fence, tails, outside)
             tails = self._add_items(items, tails, inside)
             for refusal in part.refusals:
-                self._add_item(refusal, tails, outside)
+                self._add_item(refusal, tails, outside, "bad")
         self._add_item(flow.status, tails, outside)
 
     def _shown(self, items: Sequence[Item]) -> list[Item]:
-        shown = [item for item in items if not item.is_replay and (item.kind != "model" or item.has_failed)]
+        shown = [item for item in items if not item.is_replay and not _is_ordinary_request(item)]
         replayed = [item for item in items if item.is_replay]
         if replayed and not self._is_batch:
             shown.append(replace(merged(replayed), kind="replay", inner=()))
         return shown
 
-    def _add_items(self, items: Sequence[Item], entry: tuple[_Name, ...], scope: _Name) -> tuple[_Name, ...]:
-        exits: dict[Item, tuple[_Name, ...]] = {}
+    def _add_items(self, items: Sequence[Item], entry: _Tails, scope: _Name, entry_tone: str | None = None) -> _Tails:
+        exits: dict[Item, _Tails] = {}
         tails = entry
         for earlier, later in successions(items):
             tails = tuple(dict.fromkeys(tail for item in earlier for tail in exits[item])) or entry
             for item in later:
-                exits[item] = self._add_item(item, tails, scope)
+                exits[item] = self._add_item(item, tails, scope, None if earlier else entry_tone)
         return tails
 
-    def _add_item(self, item: Item, tails: tuple[_Name, ...], scope: _Name) -> tuple[_Name, ...]:
+    def _add_item(self, item: Item, tails: _Tails, scope: _Name, tone: str | None = None) -> _Tails:
         name = _Name(scope.part, scope.frame, scope.agent, item.kind, item.family)
         if name not in self._items:
             self._items[name] = []
             self._depths[name] = max((self._depths[tail] for tail in tails), default=0) + 1
         self._transitions[tails, name] += 1
+        if tone is not None:
+            self._tones |= {(tail, name): tone for tail in tails}
         if not item.inner:
             self._items[name].append(item)
             return (name,)
         self._items[name].append(replace(item, inner=()))  # those get their own nodes
-        return self._add_items(self._shown(item.inner), (name,), scope._replace(agent=item.agent or scope.agent))
+        inside = scope._replace(agent=item.agent or scope.agent)
+        return self._add_items(self._shown(item.inner), (name,), inside, INSIDE)
 
     def _add_group(self, names: list[_Name]) -> str:
         item = merged(list(chain.from_iterable(self._items[name] for name in names)))
@@ -300,7 +312,7 @@ class _Folded:
             groups.setdefault(shared.get(name, name), []).append(name)
         return list(groups.values())
 
-    def _add_edges(self, counts: Counter[tuple[str, str]]) -> None:
+    def _add_edges(self, counts: Counter[tuple[str, str]], tones: dict[tuple[str, str], str]) -> None:
         """Draw the first way into each node, the most common way out, and the most common of the other edges."""
         by_count = [pair for pair, _ in counts.most_common()]
         ways_in = {target: (source, target) for source, target in reversed(counts)}
@@ -308,13 +320,11 @@ class _Folded:
         needed = {*ways_in.values(), *ways_out.values()}
         optional = [pair for pair in by_count if pair not in needed]
         omitted = set(optional[_EXTRA_EDGES:])
-        refusals = {node.id for node in self._graph.nodes if node.shape == "dashed"}
         for (source, target), count in counts.items():
             if (source, target) not in omitted:
                 width = round(1 + 1.5 * (count - 1) / counts[by_count[0]], 1)
                 label = f"{count:,}" if count > 1 else ""
-                tone = "bad" if target in refusals else None
-                self._graph.edges.append(Edge(source, target, label, tone, width))
+                self._graph.edges.append(Edge(source, target, label, tones.get((source, target)), width))
         if omitted:
             start = self._graph.nodes[0]
             self._graph.nodes[0] = replace(start, lines=(*start.lines, f"{plural(len(omitted), 'rare edge')} omitted"))

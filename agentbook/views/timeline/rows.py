@@ -89,6 +89,7 @@ def row_of(line: Line) -> Row:
         source = words.source(line.call)
         if line.call.is_copied and source.endswith(f"#{line.call.position}"):
             row.notes.remove(Mark(source))  # the totals name the original, and the position is the same
+        _show_earlier_failures(row, line.call, line)
         if line.call.status == "open":
             _show_progress(row, line.call, line)
     row.depth = line.depth
@@ -225,6 +226,16 @@ def _answered(answer: Answer) -> str:
     if answer.by:
         text += f" by {visible(answer.by, 30)}"
     return text
+
+
+def _show_earlier_failures(row: Row, call: Call, line: Line) -> None:
+    """Keep a failure in its process's cell when a later process has run the call again."""
+    if len(row.cells) < 2:
+        return
+    last_events = {line.timeline.history.process_of(event.claim): event for event in call.events}
+    for process, event in last_events.items():
+        if process and event.kind == "failed" and event is not call.end and call.origins[process.number] == "ran":
+            row.cells[process.number] = Mark("● ran, failed", "bad")
 
 
 def _show_progress(row: Row, call: Call, line: Line) -> None:
