@@ -21,6 +21,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 
+from agentbook.durable.journal.approval_requests import is_restart
 from agentbook.durable.journal.records import Claim, Resolution, StepError, StepValue
 from agentbook.history.calls import Call, Event, Origin
 from agentbook.history.processes import Handover
@@ -53,6 +54,11 @@ class Interval:
     resolution: Resolution | None = None
     is_replay: bool = False
     inner: list[Interval] = field(default_factory=list["Interval"])
+
+    @property
+    def has_own_record(self) -> bool:
+        """False for a call that was in flight at a takeover, until the new holder records something about it."""
+        return self.moment.event.seq > self.start
 
 
 @dataclass(slots=True, eq=False)
@@ -192,6 +198,8 @@ class _IntervalReader:
         event = moment.event
         if event.kind == "emitted":
             return
+        if call.kind == "question" and is_restart(call.key) and call.within and call.within in self._of_call:
+            moment = _before_restart(moment, self._of_call[call.within][-1])
         earlier = self._of_call.get(call)
         latest = earlier[-1] if earlier else None
         tenure = self._tenure_of(moment)
@@ -254,11 +262,22 @@ class _IntervalReader:
         while under is not None:
             for outer in self._of_call.get(under, []):
                 is_within = outer.start < event.seq <= outer.end
-                is_inherited = interval.is_replay or event.seq < interval.start
+                is_inherited = interval.is_replay or not interval.has_own_record
                 if outer.tenure is interval.tenure and (is_within or is_inherited):
                     return outer.inner
             under = under.within or under.parent
         return interval.tenure.intervals
+
+
+def _before_restart(approval: Moment, restart: Interval) -> Moment:
+    """Let a call's restart follow its approval, and return the approval as that call's sibling.
+
+    The story lists the approval below the call's one row, and a safe tool writes no second intent.
+    """
+    event = approval.event
+    if event.is_outcome and not restart.has_own_record and restart.end == math.inf:
+        restart.start = event.seq + _BETWEEN
+    return approval._replace(under=restart.moment.under)
 
 
 def _is_outcome_of(interval: Interval, event: Event, origin: Origin) -> bool:
@@ -266,9 +285,7 @@ def _is_outcome_of(interval: Interval, event: Event, origin: Origin) -> bool:
     if event.start is None:
         return False
     # A safe tool that runs again keeps its first intent.
-    previous = interval.moment.event
-    has_own_record = previous.seq > interval.start
-    return not (origin == "ran again" and has_own_record and previous.claim != event.claim)
+    return not (origin == "ran again" and interval.has_own_record and interval.moment.event.claim != event.claim)
 
 
 def _only_waited(interval: Interval) -> bool:
@@ -276,7 +293,7 @@ def _only_waited(interval: Interval) -> bool:
     record = interval.moment.event.record
     if isinstance(record, StepError):
         return record.outcome == "not_started" and record.raised is None
-    return record.seq < interval.start and interval.origin != "outcome unknown"
+    return not interval.has_own_record and interval.origin != "outcome unknown"
 
 
 def _takes_no_time(moment: Moment) -> bool:

@@ -249,7 +249,7 @@ def test_a_conversation_stays_in_sight_through_a_restart_a_reload_and_a_fork(
     reader.sees("input[type=range]")
     shoot(page, "journey-4-timeline")
     reader.press("Graph", "tab")
-    reader.card.locator("svg .node", has_text="email").click()
+    reader.card.locator("svg .node", has_text="email").last.click()
     reader.sees(".ab-drawer", "9.1 email")
     shoot(page, "journey-5-graph")
 

@@ -75,7 +75,7 @@ def test_an_interrupted_call_asks_before_each_restart_even_under_a_permission(ki
     assert counter.read_text() == "xxx"
     assert run.state["ran"] == ["a", str(counter)]
     assert run.check()
-    assert str(run.graph()).count("→ approval of code") == 3
+    assert str(run.graph()).count("approval of code → 2.1 code") == 2
 
 
 def test_an_interrupted_call_asks_in_a_new_attempt_too(killed):

@@ -52,11 +52,15 @@ def test_live_graph_follows_a_run_and_its_sub_agent(kernel):
 def test_nothing_is_drawn_for_a_hidden_tab(kernel):
     kernel.execute("run = book.start(holder, 'unseen')")
     hidden, shown = (kernel.execute("%graph run").graph for _ in range(2))
-    kernel.send(hidden, {"type": "hide", "id": ask(kernel, hidden, type="snapshot")["id"]})
     ask(kernel, shown, type="snapshot")
+    kernel.until(lambda: '2.1 hold("unseen") · ⋯ started' in labels(kernel, shown))
+    kernel.send(hidden, {"type": "hide", "id": ask(kernel, hidden, type="snapshot")["id"]})
+    ask(kernel, hidden, type="graph", record=1)  # by its reply, the kernel has handled `hide`
+    drawn = len(told(kernel, hidden, "graph"))
     kernel.open_gate("unseen")
     kernel.until(lambda: labels(kernel, shown)[-1] == "finished")
-    assert labels(kernel, hidden)[-1] != "finished"
+    ask(kernel, hidden, type="snapshot")  # its reply follows any drawing that is in progress
+    assert "id" in told(kernel, hidden, "graph")[drawn]
 
 
 PROCESSES = """

@@ -20,6 +20,7 @@ from agentbook.durable.journal.records import (
 from agentbook.history.run_history import History
 from agentbook.history.story import call_tree
 from agentbook.views.chat import transcript
+from agentbook.views.graph.run_graph import of_run
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline.run_timeline import Timeline, TimelineBuilder, build
 
@@ -113,6 +114,26 @@ def test_all_views_tell_a_takeover_in_a_sub_agent_and_a_rollback_once_and_in_ord
         (None, "compensation of flight"),
     ]
     assert "\n      stay/1.2 room unsafe" in str(tree.chat())
+
+
+def test_the_graph_draws_a_sub_agents_call_in_the_process_that_has_recorded_it():
+    tree = Tree()
+    tree["r"].claim("kernel 1", "a")
+    tree["r"].add(step("stay", replay="safe", child="c"))
+    tree["c"].claim("kernel 1", "b")
+    tree["r"].claim("kernel 2", "c")
+    tree["c"].model(0)  # by the fenced process, whose sub-agent is not claimed again yet
+    tree["c"].claim("kernel 2", "d")
+    tree["c"].intent(1, "find")  # process 2 records nothing in the root
+    tree["r"].claim("kernel 3", "e")
+    assert [node.label for node in of_run(tree.timeline()).nodes[1:7]] == [
+        "stay · ✕ interrupted",
+        "stay/1.0 model",
+        "fence at record 3",
+        "stay · ✕ interrupted",
+        "stay/1.0 model · ↺ from the journal",
+        "stay/1.1 find() · ✕ interrupted",
+    ]
 
 
 def test_a_growing_chat_with_a_sub_agent_equals_one_that_is_built_at_once():
