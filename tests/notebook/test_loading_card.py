@@ -55,7 +55,7 @@ def loading_texts(cell):
     shown = [output.content for output in cell.outputs if output.kind.endswith("display_data")]
     ids = [output["transient"] for output in shown if 'aria-label="Loading"' in output["data"]["text/html"]]
     states = [output["data"]["text/html"] for output in shown if output["transient"] in ids]
-    return [re.sub(r"(?s)<style>.*</style>|<.*?>", "", html) for html in states]
+    return [re.sub(r"(?s)<style>.*</style>|<.*?>", "", html).strip() for html in states]
 
 
 @pytest.mark.rule("card-before-import")

@@ -18,7 +18,9 @@ from agentbook.jetstream.server import embedded
 PACKAGE = Path(agentbook.__file__).parent
 SCRIPTS = PACKAGE.parent / "widgets"
 
-READS = "here no_assets saved snapshot earlier panel table graph compare more find batch open try show_try show_newest"
+READS = (
+    "here no_assets saved snapshot earlier panel table graph hide compare more find batch open try show_try show_newest"
+)
 TALKS = "say withdraw withdraw_and_resume stop answer approve deny"
 ALLOWED = {*READS.split(), *TALKS.split()}
 REFUSAL = "A visitor may chat, steer, stop, approve and deny, but not"

@@ -12,8 +12,9 @@ _NOT_EXECUTED = re.compile(r"↺|outcomeunknown|✓resolved|∅")
 
 
 def _compact(text):
-    """Remove the spaces from a label, because a long line is wrapped."""
-    return re.sub(r"\s|\\n|<br/>", "", text)
+    """Return the text of a label without spaces, because a long line is wrapped."""
+    one_line = re.sub(r"\\n|<br/>", "", text.replace("\\\\", "&#92;"))
+    return "".join(html.unescape(one_line).split())
 
 
 def _parsed(source, node, frame, edge):
@@ -23,9 +24,9 @@ def _parsed(source, node, frame, edge):
         if found := re.match(edge, line):
             arrows.append(found.groups())
         elif found := re.match(node, line):
-            nodes[found[1]] = (_compact(html.unescape(found[2])) or "join", tuple(frames))
+            nodes[found[1]] = (_compact(found[2]) or "join", tuple(frames))
         elif found := re.match(frame, line):
-            frames.append(_compact(html.unescape(found[1])))
+            frames.append(_compact(found[1]))
         elif line in ("}", "end"):
             del frames[-1:]
     return nodes, arrows
@@ -45,7 +46,8 @@ class Drawing:
             graph.to_dot(), r'(n\d+) \[label="?(.*?)"? class=', r'color.* label="?(.*?)"? labelj', r"(n\d+) -> (n\d+)"
         )
         entities = re.sub(r"#\d+;", r"&\g<0>", graph.to_mermaid())
-        assert dot == _parsed(entities, r'(n\d+)\W+?"(.*)"', r'subgraph c\d+\["(.*)"', r"(n\d+) -.* (n\d+)$")
+        mermaid = _parsed(entities, r'(n\d+)\W+?"(.*)"', r'subgraph c\d+\["(.*)"', r"(n\d+) -.* (n\d+)$")
+        assert dot == mermaid, f"The formats differ in their arrows or in {dot[0].items() ^ mermaid[0].items()}"
         nodes, self.arrows = dot
         self.labels = {node: label for node, (label, _) in nodes.items()}
         self.positions = {node.id: node.position for node in graph.nodes}

@@ -41,7 +41,7 @@ RIGHTS: dict[str, ViewRight] = {
 
 WIDGET_RIGHTS: dict[str, ViewRight] = {
     **RIGHTS,
-    **dict.fromkeys(("here", "no_assets", "saved", "snapshot", "table", "graph"), "read"),
+    **dict.fromkeys(("here", "no_assets", "saved", "snapshot", "table", "graph", "hide"), "read"),
     **dict.fromkeys(("more", "find", "batch", "open", "try", "show_try", "show_newest"), "read"),
     **dict.fromkeys(("show_original", "show_fork", "run_again", "update", "resume_all", "cancel_all"), "run"),
     "export": "run",

@@ -212,7 +212,8 @@ def _mark_outcome(item: Item, interval: Interval, call: Call) -> None:
         item.mark(_FAILED, tone)
         if retry:
             item.mark(retry, tone)
-    if event.error and event.kind in ("failed", "unknown") and not interval.is_replay:
+    is_explained = interval.is_replay or any(inner.tone == "bad" for inner in item.inner[-1:])
+    if event.error and event.kind in ("failed", "unknown") and not is_explained:
         item.details = [words.in_short(event.error)]
     if interval.resolution:
         item.mark(words.resolved(interval.resolution), "bad" if interval.resolution.outcome == "failed" else "again")

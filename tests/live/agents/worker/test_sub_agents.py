@@ -321,7 +321,7 @@ def test_the_views_show_the_tree(book):
     assert "sub-agent pass" in str(run.timeline)
     graph = run.graph()
     assert [cluster.parent for cluster in graph.clusters] == [None, "c0"]
-    assert [edge.label for edge in graph.edges if edge.label] == ["returns", "returns"]
+    assert str(graph).count("→ inside: ") == 2
 
 
 def test_a_sub_agent_is_steered_by_its_own_run_and_each_input_is_done_once(book):
