@@ -217,7 +217,7 @@ class _IntervalReader:
         elif latest is not None and _is_outcome_of(latest, event, origin):
             latest.moment = moment._replace(under=latest.moment.under)
             latest.origin = origin
-            latest.end = event.seq
+            latest.end = min(latest.end, event.seq) if event.kind == "interrupted" else event.seq
         else:
             start = self._start_before(moment)
             if latest is not None and latest.start < start and latest.end == math.inf:
@@ -258,10 +258,12 @@ class _IntervalReader:
     def _siblings(self, interval: Interval) -> list[Interval]:
         """Return the list that an interval joins. A call that outlives the call around it is not nested."""
         event = interval.moment.event
+        # A call that was interrupted with the call around it may be closed much later, as by a rollback.
+        last_active = interval.start if event.kind == "interrupted" else event.seq
         under = interval.moment.under
         while under is not None:
             for outer in self._of_call.get(under, []):
-                is_within = outer.start < event.seq <= outer.end
+                is_within = outer.start <= last_active <= outer.end
                 is_inherited = interval.is_replay or not interval.has_own_record
                 if outer.tenure is interval.tenure and (is_within or is_inherited):
                     return outer.inner
