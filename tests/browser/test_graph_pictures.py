@@ -44,7 +44,7 @@ back\
 - item
 # head
 **b** __init__ `x`
-#quot; &lt; &#60;
+#quot; &lt; &#60; &nbsp; &x;
 %%{init}%%
 "]; click n0 "javascript:x
 " URL="javascript:x

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 
 from agentbook import Agent, SagaAborted, ScriptedModel, Task, ToolCall, sub_agent, tool, workflow
@@ -46,7 +47,10 @@ def fan_of_tools(book):
 
 
 def fan_of_steps(book):
-    def fetch(page):
+    all_started = asyncio.Barrier(50)
+
+    async def fetch(page):
+        await all_started.wait()
         return 1 / (page - 7)
 
     @workflow()

@@ -14,9 +14,10 @@ def lines(run):
 
 def test_safe_parallel_steps_are_timed_and_fan_out_and_a_failed_one_keeps_its_node(new_book):
     run = graph_runs.fan_of_steps(new_book())
-    assert {"fetch-7 · ✕ failed · ZeroDivisionError: division by zero → report", "fetch-* ×49 → report"} < set(
-        lines(run)
-    )
+    assert sorted(lines(run)[1:3]) == [
+        "fetch-* ×49 → report",
+        "fetch-7 · ✕ failed · ZeroDivisionError: division by zero → report",
+    ]
     assert all(call.ms > 0 for call in run.calls())
 
 
@@ -24,8 +25,13 @@ def test_gathers_in_two_cells_follow_each_other(new_book):
     book = new_book()
 
     async def cell(*names):
+        both_started = asyncio.Barrier(2)  # an instant step may end before its sibling starts
+
+        async def meet():
+            await both_started.wait()
+
         async with book.run("cells") as run:
-            await asyncio.gather(*(run.step(name, str, replay="safe") for name in names))
+            await asyncio.gather(*(run.step(name, meet, replay="safe") for name in names))
 
     asyncio.run(cell("a", "b"))
     asyncio.run(cell("c", "d"))
