@@ -1,16 +1,19 @@
 """When each call of a story was in flight, and in which process. The graph derives its arrows from these intervals.
 
-Time is measured in sequences, and never by a clock. A call starts at its intent, or else just after the record that
+Time is measured in the journal's sequences. A call starts at its intent, or else just after the record that
 its outcome names in `started_after`. It ends at its outcome:
 
     1 claim by process 1
     2 tool.intent    refund                       process 1: refund from 1.5, without an end
     3 step.value     rates, started_after=1       process 1: rates from 1.5 to 3
     4 claim by process 2                          process 2: rates from the journal, again from 1.5 to 3
-    5 tool.result    refund, interrupted          process 2: refund from 4.5 to 5, outcome unknown
+    5 tool.result    refund, interrupted          process 2: refund from 3.5 to 5, outcome unknown
 
 An interval includes all the time in which its function ran. So if one interval ends before another starts, the same is
 true of their functions. Code receives a result only once it is stored, so a call that needed the result starts later.
+
+There are two exceptions. An interrupted call ends at its interruption, although its thread may continue. A sleep that
+records no end lasts until the last record whose timestamp precedes its deadline.
 """
 
 from __future__ import annotations

@@ -105,8 +105,11 @@ def _graph_disagreements(drawing, timeline, calls):
     work = {call.position for call in calls if call.kind in _WORK}
     for row in (row for row in rows if row["position"] in work):
         labels = defaultdict(str)
+        # The node of a long replay cannot stand for a call in the process that has executed it.
+        executors = {int(process) for process, cell in row["processes"].items() if cell.startswith(("●", "↻"))}
         for node, label in drawing.labels.items():
-            if drawing.positions[node] == row["position"] or label.startswith("↺"):
+            may_include = label.startswith("↺") and drawing.processes[node] not in executors
+            if drawing.positions[node] == row["position"] or may_include:
                 labels[drawing.processes[node]] += label
         for process, cell in row["processes"].items():
             label = labels[int(process)] or labels[None]

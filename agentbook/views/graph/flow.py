@@ -121,12 +121,12 @@ def flow_of(timeline: Timeline) -> Flow:
 class _ItemReader:
     def __init__(self, timeline: Timeline, tenures: list[Tenure]) -> None:
         self._timelines = {part.history: part for part in timeline.tree()}
-        self._fenced: set[Tenure] = set()
+        self._interrupted: set[Tenure] = set()  # those whose calls in flight will not end in them
         for tenure, following in pairwise(tenures):
             if following.handover and following.handover.ended != "released":
-                self._fenced.add(tenure)
+                self._interrupted.add(tenure)
         if timeline.facts.no_holder or timeline.head.status in TERMINAL:
-            self._fenced.add(tenures[-1])
+            self._interrupted.add(tenures[-1])
 
     def items(self, intervals: Iterable[Interval]) -> list[Item]:
         items: list[Item] = []
@@ -155,7 +155,7 @@ class _ItemReader:
         origin = interval.origin
         if origin != "ran":
             is_at_work = origin in ("started", "ran again", "continued") and call.kind not in ("question", "sleep")
-            if is_at_work and not interval.moment.event.is_outcome and interval.tenure in self._fenced:
+            if is_at_work and not interval.moment.event.is_outcome and interval.tenure in self._interrupted:
                 origin = "interrupted"
             if not (origin == "started" and call.kind == "question"):
                 item.mark(words.origin(call, origin), words.ORIGINS[origin].tone)

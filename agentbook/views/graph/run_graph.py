@@ -60,7 +60,7 @@ def of_batch(timelines: Iterable[Timeline], direction: Direction = "TB") -> Grap
 
 
 def _draw(flow: Flow, folded: bool | None, direction: Direction) -> Graph:
-    if folded is False:
+    if folded is not None and not folded:
         return _draw_calls(flow, direction)
     if folded is None and not _is_long(flow):
         calls = _draw_calls(flow, direction)

@@ -23,8 +23,12 @@ pytestmark = pytest.mark.filterwarnings("ignore::agentbook.base.notices.Agentboo
 STORIES = int(os.environ.get("STORIES") or times(100))
 
 
-def seeds(number):
-    return [int(os.environ["SEED"])] if os.environ.get("SEED") else range(number)
+# A rollback closes a call of a nested sub-agent long after both were interrupted.
+LATE_INTERRUPTION = 744
+
+
+def seeds(number, *rare):
+    return [int(os.environ["SEED"])] if os.environ.get("SEED") else [*range(number), *rare]
 
 
 def faults_for(seed, places):
@@ -117,7 +121,7 @@ def misdrawn(run, program, log):
 @pytest.mark.rule("one-story")
 @pytest.mark.rule("graph-is-true")
 def test_all_views_tell_what_happened_in_a_saga_with_sub_agents():
-    for seed in seeds(STORIES):
+    for seed in seeds(STORIES, LATE_INTERRUPTION):
         program = saga_tree(seed)
         _, undisturbed, places = lived_through(program)
         faults = faults_for(seed, places)
