@@ -14,6 +14,7 @@ const RUN_IT = {
   label: "It did not happen: run it", said: "The call runs again with the same idempotency key.", go: "Run it",
   message: () => ({ type: "resolve", outcome: "did_not_happen" }),
 };
+const DID_NOT_HAPPEN = { ...RUN_IT, label: "It did not happen…", said: "The call does not run again.", go: "Record that it did not happen" };
 const FAILED = {
   label: "It failed…", ask: "Error message", go: "Record that it failed",
   message: (text) => ({ type: "resolve", outcome: "failed", text }),
@@ -165,6 +166,7 @@ export class Asks {
       further = actions.slice(2);
     };
     if (ask.kind === "halt") decide(later(HAPPENED), later(RUN_IT), later(FAILED));
+    else if (ask.kind === "unknown") decide(later(HAPPENED), later(DID_NOT_HAPPEN), later(FAILED));
     else if (ask.held) decide(...pretend, later(FOR_REAL), later(DENY), later(STOP_HERE));
     else if (ask.kind === "approval") {
       const forRun = ask.runs_code ? [now("Allow for the rest of this run", { type: "approve_for_run" }, "ab-privileged")] : [];
@@ -191,7 +193,7 @@ export class Asks {
       answers.replaceChildren(field, make("button", { type: "button", onclick: act }, "Answer"));
     }
     // An unknown outcome or a refused call has no default action.
-    if (!["halt", "mismatch"].includes(ask.kind)) answers.querySelector("button").classList.add("ab-primary");
+    if (!["halt", "unknown", "mismatch"].includes(ask.kind)) answers.querySelector("button").classList.add("ab-primary");
     answers.append(this.more(further), ...further);
     settle(answers);
   }

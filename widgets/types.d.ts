@@ -147,7 +147,7 @@ declare namespace ab {
   }
 
   interface Ask {
-    kind: "halt" | "question" | "approval" | "budget" | "limit" | "error" | "mismatch" | "rerun" | "unreadable" | "suspended";
+    kind: "halt" | "unknown" | "question" | "approval" | "budget" | "limit" | "error" | "mismatch" | "rerun" | "unreadable" | "suspended";
     subject: string;
     title: string;
     detail: string;

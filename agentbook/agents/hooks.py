@@ -22,10 +22,11 @@ from agentbook.base.errors import ConfigError
 from agentbook.base.ids import text_token
 from agentbook.base.notices import notify
 from agentbook.durable.calls.named.step_functions import call
+from agentbook.durable.journal.effect_ledger import has_holder
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.consumer import Consumer, ConsumerSource
 from agentbook.durable.runs.liveness import needs_caller
-from agentbook.durable.runs.pending import ASKING, Waiting, waiting_in, waits_unannounced
+from agentbook.durable.runs.pending import ASKING, Waiting, pending_in, waits_unannounced
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.stored_calls import with_positions
 from agentbook.jetstream.client.reading import Delivery
@@ -40,12 +41,16 @@ _HTTP_SECONDS = 10.0
 _POLL_SECONDS = 2.0
 _MAX_BACKOFF = 60.0
 
-_NEEDS = {"approval": "needs an approval", "question": "has a question"}
+_NEEDS = {
+    "approval": "needs an approval",
+    "question": "has a question",
+    "unknown": "has a call with an unknown outcome",
+}
 
 
 @dataclass(frozen=True, slots=True)
 class Notification:
-    """The argument of a hook: a question, approval or halt that needs the user. See `Book.on_pending`.
+    """The argument of a hook: a question, approval, halt or unknown outcome. See `Book.on_pending`.
 
     Attributes:
         id: Identifies the item. It is the same in every delivery, so use it to drop duplicates.
@@ -175,11 +180,14 @@ class HookRunner:
         delay = None
         with storage.unless_unreadable(run_id):
             run = storage.decode_snapshot(delivery.data, run_id)
-            if run.parent is None and not run.ended:  # a sub-agent's items are listed under its root
+            if run.parent is None and run.unfinished:  # a sub-agent's items are listed under its root
+                may_have_call_in_flight = run.ended and await has_holder(self._connection, run.run)
                 async with self._one_at_a_time:
                     delivered = await self._deliver(run, delivery.seq)
                 if not delivered:
                     delay = min(2 ** min(delivery.delivered - 1, 16), _MAX_BACKOFF)
+                elif may_have_call_in_flight:
+                    delay = _POLL_SECONDS
                 elif waits_unannounced(run):
                     delay = _MAX_BACKOFF if await needs_caller(self._connection, run) else _POLL_SECONDS
         if delay is None:
@@ -190,7 +198,7 @@ class HookRunner:
     async def _deliver(self, run: RunSnapshot, seq: int) -> bool:
         """Call the hook with each pending item that it has not accepted yet. Return whether it has accepted all."""
         connection = self._connection
-        pending = {await self._id_of(run, item): item async for item in waiting_in(connection, run)}
+        pending = {await self._id_of(run, item): item for item in await pending_in(connection, run)}
         if not pending:
             return True
         current = await storage.load(connection, run.run)
@@ -220,7 +228,7 @@ class HookRunner:
 
     async def _id_of(self, run: RunSnapshot, item: Waiting) -> str:
         # A run that is resumed and halts again is news, but a question that stays open across dispatches is not.
-        halt = "" if item.kind in ASKING else f"{run.step.dispatch} {item.cause}"
+        halt = "" if item.kind in (*ASKING, "unknown") else f"{run.step.dispatch} {item.cause}"
         return text_token(f"{await self._connection.book_id()} {item.run} {item.subject} {item.since} {halt}")
 
     async def _call(self, notification: Notification) -> bool:

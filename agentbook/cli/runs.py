@@ -471,7 +471,7 @@ def _record_fields(record: Record) -> str:
 
 
 def pending(book: Book, json: AsJson = False) -> None:
-    """List open questions, approvals and halts, oldest first, each with the command that settles it."""
+    """List open questions, approvals, halts and unknown outcomes, each with the command that settles it."""
     found = book.pending()
     if json:
         as_json(found)
@@ -482,7 +482,7 @@ def pending(book: Book, json: AsJson = False) -> None:
         age = short_duration(book.core.connection.clock.now() - datetime.fromisoformat(item.since))
         say(f"{item.kind}  run {item.run}  {item.label}  {age} ago", "bold")
         say(f"    {item.text}".replace("\n  ", "\n      "))
-        if item.kind == "halt" and item.arguments:
+        if item.kind in ("halt", "unknown") and item.arguments:
             for line in lines_of(item.arguments, exact=True):
                 say(f"      {line}")
         if item.key:

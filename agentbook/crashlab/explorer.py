@@ -298,7 +298,7 @@ class Explorer:
                 stopped.result()
             finally:
                 stopped.cancel()
-            pending = run.pending(0)
+            pending = [item for item in run.pending(0) if item.kind != "unknown"]
             broken = [item for item in pending if item.kind not in _EXPECTED]
             if broken:
                 return f"the run halted: {gist(broken[0].cause, 400)}"

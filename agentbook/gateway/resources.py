@@ -38,7 +38,13 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 _PAGE_BYTES = 8 * 1024 * 1024
-_SETTLED_AT = {"question": "answers/{}", "approval": "approvals/{}", "halt": "resolutions/{}", "unreadable": "cancel"}
+_SETTLED_AT = {
+    "question": "answers/{}",
+    "approval": "approvals/{}",
+    "halt": "resolutions/{}",
+    "unknown": "resolutions/{}",
+    "unreadable": "cancel",
+}
 
 
 async def start(book: Book, request: bodies.StartRequest, *, typed: bool = False) -> bool:

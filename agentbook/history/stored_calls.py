@@ -55,7 +55,7 @@ async def with_positions(connection: Connection, items: Iterable[Waiting]) -> li
     positions: dict[str, dict[str, str]] = {}
     shown: list[Waiting] = []
     for item in items:
-        names_calls = item.kind in ("halt", "approval") or item.unknown
+        names_calls = item.kind in ("halt", "unknown", "approval") or item.unknown
         if names_calls and item.run not in positions:
             positions[item.run] = await positions_in(connection, item.run)
         cause = await advice_with_positions(connection, item.cause)

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from agentbook.agents.worker.event_loops import Loops, enter_run
 from agentbook.agents.worker.registry import sub_agents_of
-from agentbook.agents.worker.run_warnings import report_warnings
+from agentbook.agents.worker.run_warnings import report_unresolved, report_warnings
 from agentbook.agents.worker.time_limits import grace_period, has_unsafe_call
 from agentbook.agents.worker.turn import Turn
 from agentbook.agents.worker.turn_claim import TurnClaim
@@ -35,6 +35,7 @@ from agentbook.durable.journal.fenced_writer import Place, Writer, fenced_by
 from agentbook.durable.journal.payloads import filled
 from agentbook.durable.journal.reader import FoldCache, read_fold
 from agentbook.durable.journal.records import Commit, ErrorInfo, Record, decode, timestamp
+from agentbook.durable.journal.unknown_outcomes import has_unresolved
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.answers import AwaitedAnswers
 from agentbook.durable.runs.liveness import Holder, superseded
@@ -116,10 +117,6 @@ class HeldCell:
         return self.turn.task.undoing
 
     @property
-    def has_unknown_steps(self) -> bool:
-        return any(step.outcome_unknown for step in self._journal.writer.fold.facts.steps.values())
-
-    @property
     def lost(self) -> bool:
         return self.signal is not None or self._journal.writer.ended_by is not None
 
@@ -155,7 +152,8 @@ class HeldCell:
 
     @property
     def has_warnings(self) -> bool:
-        return bool(self._journal.counts.skipped or self._journal.writer.fold.redacted)
+        fold = self._journal.writer.fold
+        return bool(self._journal.counts.skipped or fold.redacted or has_unresolved(fold))
 
     async def report_warnings(self) -> None:
         await self.stopped()
@@ -177,6 +175,7 @@ class HeldCell:
             cancelling = asyncio.create_task(self.runtime.cancel())
         await cancelling
         await self.turn.record_known()
+        await report_unresolved(self._journal)
         pause = await self._journal.pause("left")
         self.turn.claim.keep_fold()
         return pause.seq

@@ -1,4 +1,4 @@
-"""Report a run's skipped steps and redacted values (`durable/calls/named/reruns.py`, `redaction_notices.py`).
+"""Report a run's skipped steps (`reruns.py`), redacted values (`redaction_notices.py`) and unresolved calls.
 
 The journal has their records. The snapshot has their names for the run's warning, because a list of runs reads no
 journals.
@@ -17,7 +17,8 @@ from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.journal.fenced_writer import TailMoved, Writer
 from agentbook.durable.journal.reader import FoldCache, read_fold
 from agentbook.durable.journal.records import Commit, StepSkipped
-from agentbook.durable.runs import storage
+from agentbook.durable.journal.unknown_outcomes import has_unresolved
+from agentbook.durable.runs import storage, unresolved_calls
 from agentbook.jetstream.client.connection import Connection
 
 log = logging.getLogger(__name__)
@@ -28,9 +29,17 @@ _MOST_NAMES = 10
 async def report_warnings(journal: TurnJournal) -> None:
     """Store what was skipped or redacted since the last report. Call it while the code is idle, or has ended."""
     await _report_skipped(journal)
+    await report_unresolved(journal)
     writer = journal.writer
     if writer.fold.redacted:
         await storage.note_redactions(writer.connection, root_of(writer.place.run), writer.fold.redacted)
+
+
+async def report_unresolved(journal: TurnJournal) -> None:
+    """Mark a run that has an unresolved call. Call it before a commit, after which no successor executes the turn."""
+    writer = journal.writer
+    if has_unresolved(writer.fold):
+        await unresolved_calls.mark(writer.connection, root_of(writer.place.run))
 
 
 async def _report_skipped(journal: TurnJournal) -> None:

@@ -26,7 +26,7 @@ from pydantic import JsonValue
 
 from agentbook.agents.worker.interceptors import Interceptors
 from agentbook.agents.worker.late_results import record_late_result
-from agentbook.agents.worker.run_warnings import report_warnings
+from agentbook.agents.worker.run_warnings import report_unresolved, report_warnings
 from agentbook.agents.worker.turn_claim import TurnClaim
 from agentbook.agents.worker.turn_events import ContinueHere, TurnEvents
 from agentbook.agents.worker.turn_inputs import TurnInputs, wait_for
@@ -549,6 +549,7 @@ class Turn:
                 self.task.request, "step.failed", error=info, retriable=retriable, retry_after=retry_after
             )
         else:
+            await report_unresolved(journal)
             commit = await journal.commit("fail", error=info, retriable=retriable, retry_after=retry_after)
             await self.events.end(commit)
 
@@ -611,6 +612,7 @@ class Turn:
                 await self.sub_agents.end_left(journal)
             except Paused as paused:
                 raise await journal.block(paused.together or (paused,)) from None
+        await report_unresolved(journal)
         # The commit lists the inputs that this turn has read. They are marked as done afterwards, from that list, so a
         # crash can neither lose an input nor deliver it to the next turn again.
         placed = Placement(self.connection, journal.writer).placed

@@ -343,6 +343,10 @@ async def _resolve_owner(
     owner = await storage.load(core.connection, state.root)
     if owner is None or owner.snapshot.ended or state.intent is None:
         await _resolve_in_ledger(core, state, outcome, min_age)
+        if owner is not None and state.intent is not None:
+            # The key is settled. If the journal cannot take the finding now, the call stays pending.
+            with suppress(OperationRejected, RunEnded):
+                await in_journal(state.root, call_key(state.intent), replace(outcome, intent=state.intent.seq), None)
     else:
         await in_journal(state.root, call_key(state.intent), replace(outcome, intent=state.intent.seq), min_age)
 

@@ -19,7 +19,7 @@ from typing import Any, Concatenate, Generic, Literal, NamedTuple, ParamSpec, Ty
 
 from agentbook.base import codec
 from agentbook.base.errors import AgentbookError, ConfigError, JournalError, OperationRejected, RunHalted, UsageError
-from agentbook.base.ids import check_any_run_id, subject_of
+from agentbook.base.ids import check_any_run_id, root_of, subject_of
 from agentbook.base.notices import one_message
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.book.commands import effects
@@ -35,7 +35,7 @@ from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, approva
 from agentbook.durable.journal.records import ErrorInfo, StepRuling
 from agentbook.durable.journal.resolutions import StatedOutcome
 from agentbook.durable.journal.tool_results import error_info
-from agentbook.durable.runs import answers, control, inputs, retention, storage
+from agentbook.durable.runs import answers, control, inputs, retention, storage, unresolved_calls
 from agentbook.durable.runs.inputs import StoredInput
 from agentbook.durable.runs.limits import bounds_in
 from agentbook.durable.runs.liveness import needs_caller
@@ -253,7 +253,9 @@ async def resolve(
     text = f"run {run}: {call} is resolved"
     if value is not NOT_GIVEN:
         text += f": it returned {value!r}"
-    if snapshot.driver == "cell" and not snapshot.ended:
+    if snapshot.shown.ended:
+        text += ". Nothing is executed"
+    elif snapshot.driver == "cell":
         text += ": now run the cell again"
     return Result(None, text)
 
@@ -281,7 +283,7 @@ def _stated_outcome(
     if [value is not NOT_GIVEN, error is not None, did_not_happen].count(True) != 1:
         raise UsageError(
             "Specify exactly one outcome: value=… or --value VALUE (the call returned this), error=… or --error TEXT "
-            "(the call failed), or did_not_happen=True or --did-not-happen (the call runs again)."
+            "(the call failed), or did_not_happen=True or --did-not-happen (the call had no effect)."
         )
     outcome = StatedOutcome("did_not_happen", by or current_user(), evidence=evidence)
     if did_not_happen:
@@ -295,11 +297,13 @@ def _stated_outcome(
 async def _resolve_in_journal(core: Core, run: str, call: str, outcome: StatedOutcome, min_age: float | None) -> None:
     await _update_code(core, run)
     snapshot = await _snapshot(core, run)
-    in_cell = snapshot.driver == "cell" and not snapshot.suspended  # no process may enter a suspended run
+    # No process may enter a run that is suspended or has ended.
+    in_cell = snapshot.driver == "cell" and not (snapshot.suspended or snapshot.ended)
     if in_cell and not call.startswith(f"{run}~"):
         await core.user.acall(core.cells.resolve(run, call, outcome, min_age))
     else:
         await answers.resolve(core.connection, run, call, outcome, redactor=core.redactor, min_age=min_age)
+    await unresolved_calls.review(core.connection, root_of(run))
 
 
 def outcome_arguments(outcome: object, value: object, error: str | None) -> dict[str, Any]:

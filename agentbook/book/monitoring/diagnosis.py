@@ -11,7 +11,7 @@ import agentbook
 from agentbook.base.errors import JournalError
 from agentbook.book.reading.stuck_runs import Reason, why_stuck
 from agentbook.durable.runs.engine import DURABLE
-from agentbook.durable.runs.pending import ASKING, Waiting
+from agentbook.durable.runs.pending import ASKING, Waiting, pending_in
 from agentbook.durable.runs.run_index import RunIndex, unfinished_runs
 from agentbook.durable.runs.snapshots import RunSnapshot, Status
 from agentbook.jetstream.client.connection import Connection
@@ -59,6 +59,8 @@ async def examine_runs(connection: Connection, seconds: float = 4.0) -> list[Che
                     findings = [_finding(run, reason) for reason in await why_stuck(connection, run)]
                     for finding in filter(None, findings):
                         blocked[finding][run.run] = None
+                if run.unknown_steps and await _has_lost_outcome(connection, run):
+                    blocked[_Finding("with a call whose outcome is unknown", _PENDING, "fail")][run.run] = None
     except TimeoutError:
         checks.append(
             Check("runs", "warn", f"not all runs could be checked in {seconds:g} s", "see `agentbook pending`")
@@ -77,6 +79,11 @@ async def examine_runs(connection: Connection, seconds: float = 4.0) -> list[Che
     return checks or [Check("runs", "ok", "no run is blocked")]
 
 
+async def _has_lost_outcome(connection: Connection, run: RunSnapshot) -> bool:
+    """Return whether a run has an unresolved call that its status does not reveal, because it has not halted."""
+    return any(item.kind == "unknown" or run.finished for item in await pending_in(connection, run))
+
+
 async def _processes(connection: Connection) -> list[Check]:
     answers = map(json.loads, await connection.survey(PING, _ANSWER_SECONDS))
     metadata = {"namespace": connection.names.namespace or ""}
@@ -89,7 +96,7 @@ async def _processes(connection: Connection) -> list[Check]:
         ]
     if versions or await connection.fetching(HISTORY, DURABLE):
         return []
-    if await unfinished_runs(connection):
+    if any(not run.shown.ended for run in await unfinished_runs(connection)):
         return [Check("runs", "warn", "no run can make progress, because no process has the book open", _START)]
     return []
 

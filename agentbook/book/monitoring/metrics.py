@@ -26,7 +26,7 @@ from agentbook.durable.journal.fenced_writer import TAKEOVER
 from agentbook.durable.journal.records import decode, model_in, paid_usage
 from agentbook.durable.runs.consumer import SERVER_ERRORS
 from agentbook.durable.runs.liveness import Holder, ask_holder
-from agentbook.durable.runs.pending import ASKING, WaitingKind, waiting_in, waits_unannounced
+from agentbook.durable.runs.pending import ASKING, WaitingKind, pending_in, waits_unannounced
 from agentbook.durable.runs.run_index import RunIndex
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
@@ -52,7 +52,7 @@ class Metric(NamedTuple):
 
 
 RUNS_BY_STATUS = Metric("agentbook.runs", "Stored runs, without sub-agents.", ("status",))
-HALTS = Metric("agentbook.halts", "Runs that cannot continue without an operator.", ("reason",))
+HALTS = Metric("agentbook.halts", "Runs that need an operator.", ("reason",))
 WAITS = Metric("agentbook.waits", "Runs with an open question or approval.", ("kind",))
 WAIT_AGE = Metric("agentbook.oldest_wait", "Age of the oldest question, approval or halt.", ("kind",), "s")
 TASK_AGE = Metric("agentbook.oldest_task", "Age of the oldest task that no worker is executing.", unit="s")
@@ -102,6 +102,11 @@ class _OpenRun:
     saved: str
     since: dict[str, str] | None = None
 
+    @property
+    def needs_reading(self) -> bool:
+        may_have_call_in_flight = self.snapshot.unknown_steps and not self.since
+        return self.since is None or may_have_call_in_flight or waits_unannounced(self.snapshot)
+
 
 class MetricsReader:
     """Reads the metrics of a book. Use it on the service loop."""
@@ -139,7 +144,7 @@ class MetricsReader:
                 statuses["unreadable"] += 1
             elif known is not None and known.seq == entry.seq:
                 runs[entry.run] = known
-            elif snapshot.parent is None and not snapshot.shown.ended:
+            elif snapshot.parent is None:
                 runs[entry.run] = _OpenRun(snapshot.model_copy(update={"input": None}), entry.seq, entry.time)
         self._statuses = statuses
         self._open = runs
@@ -150,10 +155,10 @@ class MetricsReader:
                 return 0
             return max(0, (now - datetime.fromisoformat(since)).total_seconds())
 
-        unread = [run for run in self._open.values() if run.since is None or waits_unannounced(run.snapshot)]
+        unread = [run for run in self._open.values() if run.needs_reading]
         for start in range(0, len(unread), _BATCH):
             await asyncio.gather(*map(self._read_pending, unread[start : start + _BATCH]))
-        kinds: list[str] = [kind for kind in get_args(WaitingKind) if kind != "key"]  # `waiting_in` omits it
+        kinds: list[str] = [kind for kind in get_args(WaitingKind) if kind != "key"]  # `pending_in` omits it
         pending = [run.since for run in self._open.values() if run.since]
         times: dict[str, list[str]] = {}
         for kind in kinds:
@@ -169,7 +174,7 @@ class MetricsReader:
         }
 
     async def _read_pending(self, run: _OpenRun) -> None:
-        items = [item async for item in waiting_in(self._connection, run.snapshot)]
+        items = await pending_in(self._connection, run.snapshot)
         run.since = {item.kind: item.since for item in sorted(items, key=lambda item: item.since, reverse=True)}
 
     async def _oldest_task(self) -> str | None:

@@ -39,7 +39,8 @@ from agentbook.durable.journal.block_steps import answers_in
 from agentbook.durable.journal.check import CheckReport, Violation
 from agentbook.durable.journal.payloads import filled, store_value
 from agentbook.durable.journal.reader import read_journal
-from agentbook.durable.journal.records import TERMINAL, Claim, Commit, Record, SagaCompensated
+from agentbook.durable.journal.records import TERMINAL, Claim, Commit, Record, Resolution, SagaCompensated
+from agentbook.durable.journal.unknown_outcomes import unsettled_starts
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
 from agentbook.durable.runs.consumer import SERVER_ERRORS
@@ -288,10 +289,10 @@ def _violations(seal: Seal, tree: _RunTree) -> list[Violation]:
     sealed = _by_run(seal.entries)
     stored = _by_run(tree.entries)
     records = {record.seq: record for record in chain.from_iterable(tree.journals.values())}
-    # The holder of a cancelled or failed run may still record how its last calls ended.
-    may_grow = seal.end != "completed"
     found: list[Violation] = []
     for run in sealed | stored:
+        # The holder of a cancelled or failed run may still record how its last calls ended.
+        may_grow = seal.end != "completed" or _only_resolves(tree.journals.get(run, []), len(sealed[run]))
         for entry, change in _changes(sealed[run], stored[run], may_grow=may_grow):
             involved = ()
             if change != "removed" and entry.seq in records:
@@ -299,6 +300,14 @@ def _violations(seal: Seal, tree: _RunTree) -> list[Violation]:
             text = f"{_describe(entry)} was {change} after the run was sealed"
             found.append(Violation(RULE, entry.seq, text, involved))
     return found
+
+
+def _only_resolves(records: Sequence[Record], sealed: int) -> bool:
+    """Return whether records follow the first `sealed` ones, and each resolves another call that those left unknown."""
+    later = records[sealed:]
+    resolved = {record.of for record in later if isinstance(record, Resolution)}
+    unknown = {start.seq for start in unsettled_starts(records[:sealed])}
+    return bool(later) and len(resolved & unknown) == len(later)
 
 
 def _describe(entry: SealEntry) -> str:

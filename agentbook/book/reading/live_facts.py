@@ -26,7 +26,7 @@ from agentbook.durable.journal.records import Mismatch, Record
 from agentbook.durable.runs import inputs, storage
 from agentbook.durable.runs.inputs import StoredInput
 from agentbook.durable.runs.liveness import Holder, Stalled, ask_holder
-from agentbook.durable.runs.pending import Waiting, waiting_in
+from agentbook.durable.runs.pending import Waiting, pending_in, waiting_in
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.stored_calls import with_positions
 from agentbook.jetstream.client.connection import Connection
@@ -105,6 +105,12 @@ async def asks_of(core: Core, run: RunSnapshot, *, shows_commands: bool = False,
             return [*asks, views.chat_types.Ask("rerun", run.run, "Recorded. Run the cell again to continue.")]
         waiting.append(refused)
     return [await _ask(core.connection, run, item) for item in (*waiting, *unknown.values())]
+
+
+async def unresolved_asks(connection: Connection, run: RunSnapshot) -> list[Ask]:
+    """Return the unknown outcomes for which a run does not wait. Its own card names them in its status instead."""
+    items = await pending_in(connection, run) if run.unknown_steps else []
+    return [await _ask(connection, run, item) for item in items if item.kind == "unknown"]
 
 
 async def _mismatch_ask(connection: Connection, run: RunSnapshot, waiting: Waiting, refused: Mismatch) -> Ask:
@@ -221,7 +227,7 @@ async def _ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> As
     cause = prose(waiting.cause, 2_000)
     ask = partial(views.chat_types.Ask, waiting.kind, waiting.subject, do=waiting.code)
     match waiting.kind:
-        case "halt":
+        case "halt" | "unknown":
             title = f"{name} {what_happened(waiting.cause)}."
             halt = ask(title, _halt_detail(waiting), since=waiting.since, position=waiting.position)
             return views.asks.about_call(halt, waiting.arguments)

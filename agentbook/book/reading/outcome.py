@@ -41,7 +41,7 @@ from agentbook.durable.runs.control import refuse_suspended
 from agentbook.durable.runs.dispatching import halts_of, raise_at_bound
 from agentbook.durable.runs.inputs import messages_and_answers, queued
 from agentbook.durable.runs.liveness import missing_version, needs_caller
-from agentbook.durable.runs.pending import Waiting, asked_by, questions_of, waiting_in
+from agentbook.durable.runs.pending import Waiting, asked_by, pending_in, questions_of, waiting_in
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.status_words import INTERRUPTED, word_of
 from agentbook.durable.runs.storage import Read, output_of
@@ -363,13 +363,12 @@ async def next_pending(connection: Connection, run: str, seconds: float) -> list
     pause = _STORED_SECONDS
     while True:
         snapshot = await until(connection, run, lambda _: True)
-        if snapshot.ended:
-            return []
-        found = await for_user(connection, [item async for item in waiting_in(connection, snapshot)])
-        if found or loop.time() >= end:
-            return found
+        found = await pending_in(connection, snapshot)
+        is_blocked = any(item.kind != "unknown" for item in found)
+        if is_blocked or snapshot.ended or loop.time() >= end:
+            return await for_user(connection, found)
         if not has_work(snapshot) and await is_idle(connection, snapshot):
-            return []
+            return await for_user(connection, found)
         # Poll instead of waiting for a new snapshot: a cell's run does not update its snapshot when it asks.
         await asyncio.sleep(min(pause, end - loop.time()))
         pause = min(pause * 2, _SOON_SECONDS)

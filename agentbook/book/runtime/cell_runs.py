@@ -178,9 +178,7 @@ class Cells:
             if pause is None:
                 return
             dispatch = held.turn.task.request.dispatch
-            await leave(
-                self._loops.user, run, dispatch, pause, finished=held.finished, unknown_steps=held.has_unknown_steps
-            )
+            await leave(self._loops.user, run, dispatch, pause, finished=held.finished)
             if held.finished:
                 await seal_ended(self._loops.user, run)  # a seal without an end may be extended
 

@@ -15,7 +15,7 @@ from pydantic import JsonValue
 
 from agentbook.base import codec
 from agentbook.base.clock import Clock
-from agentbook.base.errors import OperationRejected, RunEnded, UsageError
+from agentbook.base.errors import OperationRejected, UsageError
 from agentbook.base.ids import OTHER_RUN, new_claim_id, step_key
 from agentbook.durable.journal.fenced_writer import Place, TailMoved, Writer
 from agentbook.durable.journal.fold import Facts, Fold, NamedStep
@@ -72,7 +72,6 @@ async def resolve(
     redactor: Redactor,
     head: int | None = None,
     min_age: float | None = None,
-    ended: str | None = None,
     is_idle: Callable[[], Awaitable[bool]] | None = None,
 ) -> Resolution | None:
     """Record the outcome of a halted call. The first resolution wins, and repeating it is allowed.
@@ -82,7 +81,6 @@ async def resolve(
         subject: the call's key.
         deadline: seconds for which an unconfirmed append is retried.
         min_age: reject the resolution if the call started less than this many seconds ago.
-        ended: the run's status if it has ended. Nothing new is written in that case.
         is_idle: returns whether no worker is executing the run. Used if the journal does not end in a pause or commit.
 
     Returns:
@@ -90,7 +88,7 @@ async def resolve(
 
     Raises:
         OperationRejected: the call is not halted, may still be running, or has a different resolution.
-        RunEnded: the run has ended.
+        RunEnded: the run was purged.
     """
     run, step = place
     as_stored = replace(stated, value=redactor.value(stated.value))
@@ -114,13 +112,11 @@ async def resolve(
                 raise _already_resolved(name, recorded)
             return await _resuming_resolution(connection, place, fold)
 
-        if ended is not None:
-            raise RunEnded(f"Cannot resolve the call: run {run} is already {ended}.")
         start = start_of(next(call for call in reversed(calls) if call.outcome_unknown))
         check_age(f"{start.name} ({subject})", start.at, min_age, connection.clock)
 
         assert fold.holder is not None, "a call has a claim"
-        at = Place(run, step, fold.holder.iteration, fold.holder.attempt)
+        at = Place(run, step, fold.iteration, fold.holder.attempt)
         writer = Writer(connection, at, new_claim_id(), fold, deadline=deadline, redactor=redactor)
         try:
             record = await writer.append_claim(stated.record(start.seq), what=f"the resolution of {start.name}")
@@ -285,7 +281,7 @@ def _rejection(fold: Fold, run: str, subject: str, calls: Sequence[Call]) -> Ope
     assert fold.holder is not None, "a call has a claim"
     return OperationRejected(
         f"{start_of(newest).name} ({subject}) cannot be resolved now: {fold.holder.worker} claimed the run at record "
-        f"{fold.holder.seq} and has not halted for this call. Resolve it once the run halts or waits.",
+        f"{fold.holder.seq} and has not halted for this call. Resolve it once that process stops working on it.",
         "halt_in_flight",
     )
 

@@ -52,6 +52,18 @@ def started_calls(fold: Fold) -> list[PastCall]:
     return [call for _, call in sorted((fold.unknown_calls | fold.intents).items())]
 
 
+def is_unresolved(call: Call) -> bool:
+    """Return whether a call may have had an effect that nobody has confirmed. A copy or a duplicate has had none."""
+    if not call.outcome_unknown:
+        return False
+    start = start_of(call)
+    return start.replay == "unsafe" and start.child is None and start.source is None
+
+
+def has_unresolved(fold: Fold) -> bool:
+    return any(map(is_unresolved, (*started_calls(fold), *fold.facts.steps.values())))
+
+
 def unsettled_starts(records: Iterable[Record]) -> list[Start]:
     """Return the intents of the unsafe calls whose outcome is unknown, in order."""
     found: dict[int, Start] = {}

@@ -334,7 +334,7 @@ async def resolve(
 
     Raises:
         RunNotFound: the run does not exist.
-        RunEnded: the run has ended or was purged.
+        RunEnded: the run was purged.
         OperationRejected: see `agentbook.durable.journal.resolutions.resolve`.
     """
     subject = subject_of(subject, run)
@@ -351,16 +351,13 @@ async def resolve(
         raise OperationRejected(
             f"Run {run} has no call {subject!r}. Pass a position or a key from run.calls().", "not_halted"
         )
-    root = current
-    if snapshot.parent is not None:
-        root = await storage.load(connection, root_of(run))
-    final_status = None
-    if root is not None and root.snapshot.ended:
-        final_status = root.snapshot.status
 
     async def is_idle() -> bool:
         latest = await storage.load(connection, root_of(run))
-        if snapshot.ended or (latest is not None and latest.snapshot.status in ("halted", "waiting")):
+        if latest is None or latest.snapshot.ended:
+            # The holder of a cancelled run may still be waiting for the call.
+            return not await has_holder(connection, root_of(run))
+        if snapshot.ended or latest.snapshot.status in ("halted", "waiting"):
             return True
         # A call with an effect key blocks other runs, which cannot wait for a dead script to be started again.
         return answer.intent is not None and not await has_holder(connection, root_of(run))
@@ -374,7 +371,6 @@ async def resolve(
         redactor=redactor,
         head=snapshot.step.head,
         min_age=min_age,
-        ended=final_status,
         is_idle=is_idle,
     )
     await resume_resolved(connection, snapshot, record)
@@ -382,7 +378,7 @@ async def resolve(
 
 async def resume_resolved(connection: Connection, run: RunSnapshot, last: Resolution | None) -> None:
     """Resume a run after a call was resolved. `last` is the resolution if no halted call remains, otherwise None."""
-    if last is not None:
+    if last is not None and not run.ended:
         await storage.publish_event(connection, event_of(last), run.trace)
     if run.parent is not None:
         await _resume_root(connection, root_of(run.run))

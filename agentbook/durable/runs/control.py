@@ -556,16 +556,13 @@ async def keep_head(connection: Connection, run: str, head: int) -> None:
     await storage.change(connection, run, with_head)
 
 
-async def leave(
-    connection: Connection, run: str, dispatch: int, pause: int, *, finished: bool = False, unknown_steps: bool = False
-) -> None:
+async def leave(connection: Connection, run: str, dispatch: int, pause: int, *, finished: bool = False) -> None:
     """Release a cell's run after its holder has written a pause. The run waits for the next cell that enters it.
 
     Args:
         dispatch: the dispatch under which the run was held. A later dispatch belongs to another book.
         pause: sequence of the pause record.
         finished: its block has recorded an answer, so the run is shown as completed until it is entered again.
-        unknown_steps: a step has an unknown outcome, which must stay pending although the run is finished.
     """
     while current := await storage.load(connection, run):
         snapshot = current.snapshot
@@ -573,7 +570,7 @@ async def leave(
             return
         paused = waiting(snapshot.with_step(accepted_seq=pause), None, now_of(connection))
         finished_at = now_of(connection) if finished else None
-        paused = paused.model_copy(update={"book": None, "finished_at": finished_at, "unknown_steps": unknown_steps})
+        paused = paused.model_copy(update={"book": None, "finished_at": finished_at})
         if await storage.save(connection, paused, current.seq):
             failpoint("after_save")
             return

@@ -26,6 +26,7 @@ from agentbook.durable.runs.liveness import Superseded
 from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.durable.runs.storage import Versioned, fold_of, publish_event, store
 from agentbook.durable.runs.timers import arm_timers, cancel_timers
+from agentbook.durable.runs.unresolved_calls import review
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.refusals import SubjectFull
 from agentbook.jetstream.client.streams import HISTORY, JOURNAL, TASKS
@@ -53,6 +54,9 @@ async def ensure(connection: Connection, versioned: Versioned, *, new: bool = Fa
         if run.status != "completed":
             async for child in cancel_children(connection, run):
                 await ensure(connection, child)
+        # A run that was ended from outside may have had a call in flight, and no holder that reports it.
+        if run.parent is None and (run.status != "completed" or run.unknown_steps):
+            await review(connection, run.run)
         await _publish_end(connection, run, new)
     elif run.driver != "parent" and not run.suspended:
         # Settle before dispatching: the next holder treats any input that is not done as not yet placed.

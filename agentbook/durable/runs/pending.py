@@ -1,4 +1,4 @@
-"""List everything that needs the user: questions, approvals, halted runs and unreadable runs.
+"""List everything that needs the user: questions, approvals, halted runs, unresolved calls and unreadable runs.
 
 `list_pending` covers all runs. `answers.py` handles the user's responses.
 """
@@ -39,12 +39,15 @@ from agentbook.durable.runs.dispatching import halts_of, unknown_calls
 from agentbook.durable.runs.liveness import living_holder
 from agentbook.durable.runs.run_index import unfinished_runs
 from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
+from agentbook.durable.runs.unresolved_calls import unresolved_calls
 from agentbook.jetstream.client.connection import Connection
 
-WaitingKind = Literal["halt", "question", "approval", "budget", "limit", "error", "unreadable", "suspended", "key"]
+WaitingKind = Literal[
+    "halt", "question", "approval", "budget", "limit", "error", "unreadable", "suspended", "key", "unknown"
+]
 
 ASKING = ("question", "approval")
-"""The kinds for which a run waits as planned. All others are halts."""
+"""The kinds for which a run waits as planned. All others need an operator."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +61,7 @@ class Waiting:
             question. ``budget``: the budget is exhausted. ``limit``: the turn or time limit is reached. ``error``: the
             run needs fixed code or a retry. ``unreadable``: its stored data is damaged or from another version.
             ``suspended``: the book is a copy. ``key``: a call waits for an effect key that another run holds.
+            ``unknown``: like ``halt``, but the run has continued or ended without the call's outcome.
         run: the id of the run to respond to. For a sub-agent, this is the root run.
         subject: the call key, question id or limit name. For an ``error``, its ``{step}`` token.
         name: the name of the tool, step or question.
@@ -152,9 +156,7 @@ async def list_pending(connection: Connection) -> list[Waiting]:
 
 
 async def _pending_of(connection: Connection, run: RunSnapshot) -> list[Waiting]:
-    if run.ended:
-        return []
-    found = [item async for item in waiting_in(connection, run)]
+    found = await pending_in(connection, run)
     with storage.unless_unreadable(run.run), suppress(RunEnded):
         found += [_key_wait(run.run, key) async for key in _busy_keys(connection, run)]
     return found
@@ -203,7 +205,19 @@ async def questions_of(connection: Connection, run: RunSnapshot) -> list[str]:
     return open_ids
 
 
+async def pending_in(connection: Connection, run: RunSnapshot) -> list[Waiting]:
+    """Return what a root run waits for, and then the unresolved calls for which it does not wait."""
+    found = [] if run.ended else [item async for item in waiting_in(connection, run)]
+    listed = {call.subject for item in found for call in (item, *item.unknown)}
+    with storage.unless_unreadable(run.run), suppress(RunEnded):
+        for call in await unresolved_calls(connection, run):
+            if call.subject not in listed:
+                found.append(replace(_halt(run.run, call), kind="unknown"))
+    return found
+
+
 async def waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator[Waiting]:
+    """Yield the items without which a run cannot continue."""
     unreadable: dict[str, JournalError] = {}
     # The run may have been purged since its snapshot was read.
     with storage.unless_unreadable(run.run, unreadable), suppress(RunEnded):
@@ -319,9 +333,9 @@ def _halt(run: str, halt: ResumeHalt) -> Waiting:
 
 def by_position(item: Waiting, positions: Mapping[str, str]) -> Waiting:
     """Return the item with commands that name its calls by position. `positions` has these by key."""
-    if item.kind in ("halt", "approval"):
+    if item.kind in ("halt", "unknown", "approval"):
         position = positions.get(item.subject, "")
-        how = _how_to_resolve if item.kind == "halt" else _how_to_decide
+        how = _how_to_decide if item.kind == "approval" else _how_to_resolve
         code, command = how(item.run, position or item.subject)
         item = replace(item, position=position, code=code, command=command)
     elif item.kind == "error" and item.unknown:

@@ -30,6 +30,7 @@ from agentbook.durable.runs.run_index import IndexEntry, RunIndex
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.storage import Versioned
 from agentbook.durable.runs.timers import arm_fallback
+from agentbook.durable.runs.unresolved_calls import review
 from agentbook.durable.runs.wake_conditions import Wake, timers_of
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.streams import HISTORY, MEMO, RUNS, TASKS
@@ -123,6 +124,8 @@ class PeriodicRepair:
             if age > self.settled and await finish_purge(self.connection, run):
                 self.counts["purged"] += 1
             return
+        if run.unknown_steps and run.shown.ended:
+            await review(self.connection, run.run)  # a late result may have resolved the call
         expired = stored.seq <= old_enough and is_expired(run, age, self.retention)
         if run.ended or expired:
             if expired:

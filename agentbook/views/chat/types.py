@@ -16,7 +16,17 @@ from agentbook.views.untrusted_text import visible
 EntryKind = Literal["person", "agent", "call", "model", "question", "note", "handover", "stretch", "figures"]
 EntryTone = Literal["ok", "replayed", "again", "compensated", "bad", "quiet", "running"]
 AskKind = Literal[
-    "halt", "question", "approval", "budget", "limit", "error", "mismatch", "rerun", "unreadable", "suspended"
+    "halt",
+    "unknown",
+    "question",
+    "approval",
+    "budget",
+    "limit",
+    "error",
+    "mismatch",
+    "rerun",
+    "unreadable",
+    "suspended",
 ]
 Mode = Literal["steer", "follow_up"]
 
