@@ -12,7 +12,6 @@ import subprocess
 import sys
 import threading
 from contextlib import ExitStack
-from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -156,7 +155,7 @@ def new_book(agentbook_settings):
     with ExitStack() as books:
 
         def opened(clock=None, **more):
-            return books.enter_context(open_book(settings=replace(agentbook_settings, **more), clock=clock))
+            return books.enter_context(open_book(settings=agentbook_settings.replace(**more), clock=clock))
 
         yield opened
     audit(agentbook_settings)

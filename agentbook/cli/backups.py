@@ -6,7 +6,6 @@ import asyncio
 import shlex
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
-from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -118,7 +117,7 @@ async def _destination(
     async with _connected(settings, url) as (connection, place):
         if replicas is None:
             replicas = (settings.replicas or REPLICAS) if "cluster" in connection.server_info else 1
-        connection.settings = replace(settings, replicas=replicas)
+        connection.settings = settings.replace(replicas=replicas)
         if replicas != 1:
             place += f" ({replicas} replicas)"
         yield connection, place

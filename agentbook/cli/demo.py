@@ -6,7 +6,6 @@ import tempfile
 import textwrap
 from collections import Counter
 from contextlib import nullcontext, suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -48,13 +47,13 @@ def demo(
         raise ConfigError(f"{keep} contains the store of an earlier demo. Choose another folder.")
     place = tempfile.TemporaryDirectory(prefix="agentbook-demo-") if keep is None else nullcontext(str(keep))
     with place as folder:
-        settings = replace(Settings.from_environment(), server_grace=2.0, ack_wait=3.0)
+        settings = Settings(server_grace=2.0, ack_wait=3.0, heartbeat=None, replicas=1).with_environment()
         try:
             outcome = play(Path(folder), fault, settings, _say)
         finally:
             if keep is None:
                 with suppress(UsageError):  # if the server is still leased, it exits after its grace period
-                    down(replace(settings, dir=Path(folder) / "store"), force=True)
+                    down(settings.replace(dir=Path(folder) / "store"), force=True)
     _print_outcome(outcome)
     if keep is not None:
         say_lines(f"Inspect the run: agentbook show order-42 --dir {keep / 'store'}")

@@ -9,7 +9,7 @@ import logging
 import traceback
 from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import contextmanager
-from dataclasses import asdict, is_dataclass, replace
+from dataclasses import asdict, is_dataclass
 from datetime import timedelta
 from pathlib import Path
 from typing import Annotated, Any
@@ -21,7 +21,7 @@ from rich.text import Text
 
 from agentbook.base.errors import AgentbookError, UsageError
 from agentbook.base.notices import ESCAPES, one_message, printable, redacted
-from agentbook.base.settings import Settings, url_from_environment
+from agentbook.base.settings import Settings, server_url
 from agentbook.book import Book, Run
 from agentbook.book import open as open_book
 from agentbook.book.commands.options import Options
@@ -113,23 +113,19 @@ def short_duration(time: timedelta) -> str:
 
 
 def settings_for(folder: Path | None) -> Settings:
-    settings = Settings.from_environment()
+    settings = Settings().with_environment()
     if folder is None:
         return settings
     # Also accept the parent folder, which contains the user's notebooks.
     within = folder / settings.dir.name
     if EmbeddedFolder(within).holds_book():
-        return replace(settings, dir=within)
-    return replace(settings, dir=folder)
+        return settings.replace(dir=within)
+    return settings.replace(dir=folder)
 
 
 def url_for(folder: Path | None, url: str | None) -> str | None:
     """Return the server's URL, or None for the embedded server. Options override ``AGENTBOOK_URL``."""
-    if url:
-        return url
-    if folder is not None:
-        return None
-    return url_from_environment()
+    return server_url(url or None, settings_for(folder))
 
 
 @contextmanager

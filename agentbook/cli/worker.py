@@ -11,7 +11,6 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import replace
 from typing import Annotated
 
 import typer
@@ -102,7 +101,7 @@ def worker(
         log_to_stderr()
         breakpoints.skip_without_keyboard()
         settings = settings_for(folder)
-        settings = replace(settings, concurrency=concurrency or settings.concurrency)
+        settings = settings.replace(concurrency=concurrency or settings.concurrency)
         stops = held.enter_context(Stops())
         book = held.enter_context(open_book(url_for(folder, url), settings=settings, engine=engine))
         book.register(*served)

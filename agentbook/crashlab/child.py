@@ -13,8 +13,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from pydantic import TypeAdapter
-
 from agentbook.agents.authoring import Runnable
 from agentbook.base import failpoints, system
 from agentbook.base.errors import UsageError
@@ -51,7 +49,7 @@ def _work(config: dict[str, Any]) -> None:
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     sys.path[:] = config["path"]
     served = [_load(reference) for reference in config["serves"]]
-    settings = TypeAdapter(Settings).validate_python(config["settings"])
+    settings = Settings(**config["settings"])
     record = pickle.loads(base64.b64decode(config["recording"]))  # noqa: S301 - from the parent's pipe
     if record:
         record()

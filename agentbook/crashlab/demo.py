@@ -12,7 +12,7 @@ import subprocess
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
@@ -172,7 +172,7 @@ def play(folder: Path, fault: Fault | None, settings: Settings, narrate: Report)
     """
     ledger = folder / "effects.jsonl"
     os.environ[EFFECTS_VARIABLE] = str(ledger)
-    settings = replace(settings, dir=folder / "store")
+    settings = settings.replace(dir=folder / "store")
     narrate(f'A scripted agent is asked: "{REQUEST}"')
     with open_book(settings=settings) as book:
         with user_file(ledger, FileKind("an empty file")):

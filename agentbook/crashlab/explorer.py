@@ -129,7 +129,7 @@ def explore(
     wanted = list(map(parse_fault, _names(at)))
     result = Exploration(what.name)
     serialized = pickled(job, what.name)
-    settings = replace(where(None, None)[0], ack_wait=_ACK_WAIT_SECONDS, heartbeat=None)
+    settings = where(None, None)[0].replace(ack_wait=_ACK_WAIT_SECONDS, heartbeat=None)
     with progress(result, _notice(job)) as update, scratch_book(settings) as book:
         explorer = Explorer(book, serialized, check, reset, answer, timeout)
         result.trials.append(explorer.trial("trial-0", None))
@@ -275,7 +275,7 @@ class Explorer:
         # A tool that opens a book gets the scratch book, too.
         environment = environment_variables() | {"AGENTBOOK_URL": "", "AGENTBOOK_DIR": str(settings.dir)}
         if fault is not None and fault.kind == "stall":
-            settings = replace(settings, concurrency=1)  # as in `holder`
+            settings = settings.replace(concurrency=1)  # as in `holder`
         output = settings.dir / f"{run_id}-{resume}.txt"
         output.touch()
         process = fork(environment, "agentbook.crashlab.trial_worker")

@@ -30,7 +30,7 @@ from agentbook.base import system
 from agentbook.base.clock import Clock
 from agentbook.base.errors import AgentbookError, ConfigError, UsageError
 from agentbook.base.ids import check_run_id, new_run_id
-from agentbook.base.settings import Settings, url_from_environment
+from agentbook.base.settings import Settings, server_url
 from agentbook.base.wrappers import ForeignAgent
 from agentbook.book import Book, Run, current
 from agentbook.book import open as open_book
@@ -70,7 +70,7 @@ def empty_book(*, clock: Clock | None = None) -> Book:
         ServerError: The embedded server failed to start.
     """
     discard_empty_book()
-    book = _experiment.enter_context(scratch_book(Settings.from_environment(), clock))
+    book = _experiment.enter_context(scratch_book(Settings().with_environment(), clock))
     _empty_books.append(book)
     atexit.register(discard_empty_book)
     return book
@@ -80,7 +80,7 @@ def another_empty_book() -> Book:
     """Like `empty_book`, but keep the earlier ones open, so that their cards stay live. They share one server."""
     if not _empty_books:
         return empty_book()
-    settings = replace(_empty_books[0].settings, namespace=f"experiment{len(_empty_books)}")
+    settings = _empty_books[0].settings.replace(namespace=f"experiment{len(_empty_books)}")
     book = _experiment.enter_context(open_book(settings=settings))
     _empty_books.append(book)
     return book
@@ -90,7 +90,7 @@ def another_empty_book() -> Book:
 def scratch_book(settings: Settings, clock: Clock | None = None) -> Generator[Book]:
     """Open a book with its own server in a temporary folder, and delete both afterwards."""
     with tempfile.TemporaryDirectory(prefix="agentbook-", ignore_cleanup_errors=True) as folder, ExitStack() as cleanup:
-        settings = replace(settings, dir=Path(folder), durability="process", replicas=1)
+        settings = settings.replace(dir=Path(folder), durability="process", replicas=1)
         cleanup.callback(embedded.down, settings, force=True)
         yield cleanup.enter_context(open_book(settings=settings, clock=clock))
 
@@ -265,14 +265,14 @@ def holder(
     settings, url = where(settings, url)
     if fault is not None and fault.kind == "stall":
         # One task at a time, so that the suspended process has no open pull that could receive the takeover task.
-        settings = replace(settings, concurrency=1)
+        settings = settings.replace(concurrency=1)
     origin = here()
     config = {
         "serves": [portable(runnable) for runnable in serves],
         "engine": engine,
         "recording": base64.b64encode(pickle.dumps(current_answering().set_up)).decode(),
         "path": [entry or str(Path.cwd()) for entry in sys.path],
-        "settings": {**asdict(settings), "dir": str(settings.dir.absolute())},
+        "settings": {**settings.model_dump(mode="json"), "dir": str(settings.dir.absolute())},
         "url": url,
         "fault": None if fault is None else asdict(fault),
         "effects": None if effects is None else str(effects.absolute()),
@@ -309,18 +309,18 @@ def environment_variables() -> dict[str, str]:
 
 
 def where(settings: Settings | None, url: str | None) -> tuple[Settings, str | None]:
-    if settings is not None or url is not None:
-        return settings or Settings.from_environment(), url
-    try:
-        return joining(current())
-    except UsageError:
-        return Settings.from_environment(), url_from_environment()
+    if settings is None and url is None:
+        with suppress(UsageError):  # no book is open
+            return joining(current())
+    settings = (settings or Settings()).with_environment()
+    return settings, server_url(url, settings)
 
 
 def joining(book: Book) -> tuple[Settings, str | None]:
+    settings = Settings(**dict(book.settings))  # as arguments, because the environment may have changed since
     if book.core.embedded:
-        return book.settings, None
-    return book.settings, _connection_string(book.core.target)
+        return settings, None
+    return settings, _connection_string(book.core.target)
 
 
 def _connection_string(target: Target) -> str:

@@ -28,7 +28,7 @@ _LAST_RUNS_SECONDS = 30.0
 def agentbook_server(tmp_path_factory: pytest.TempPathFactory) -> Generator[embedded.Lease]:
     """A lease on a temporary embedded server for this test session, without fsync."""
     folder = tmp_path_factory.mktemp("agentbook") / "store"
-    lease = embedded.acquire(Settings(dir=folder, durability="process", server_grace=2.0))
+    lease = embedded.acquire(Settings(dir=folder, durability="process", server_grace=2.0).with_environment())
     yield lease
     lease.release()
 
@@ -40,6 +40,7 @@ def agentbook_settings(agentbook_server: embedded.Lease) -> Settings:
         dir=agentbook_server.dir,
         durability="process",
         server_grace=2.0,
+        replicas=None,  # whatever the environment says about its own server
         namespace=f"test{os.urandom(4).hex()}",
     )
 
@@ -99,15 +100,15 @@ class _Notebooks:
     def _empty_store(self) -> Settings:
         folder = self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="agentbook-"))
         environment = self._cleanup.enter_context(pytest.MonkeyPatch.context())
-        environment.delenv("AGENTBOOK_URL", raising=False)
-        environment.delenv("AGENTBOOK_URL_FILE", raising=False)
+        for name in ("URL", "URL_FILE", "REPLICAS"):
+            environment.delenv(f"AGENTBOOK_{name}", raising=False)
         environment.setenv("AGENTBOOK_DIR", f"{folder}/store")
         environment.setenv("AGENTBOOK_SERVER_GRACE", "2")
         environment.setenv(FORCED, "recorded")
         for name, value in OFFLINE.items():  # also over a real key, which a cell outside of any block would use
             environment.setenv(name, value)
         environment.delenv("GEMINI_API_KEY", raising=False)
-        settings = Settings.from_environment()
+        settings = Settings().with_environment()
         self._cleanup.callback(embedded.down, settings, force=True)
         return settings
 

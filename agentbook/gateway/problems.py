@@ -118,11 +118,11 @@ def problem_of(error: Exception) -> Problem:
             return problem_of(errors.JournalUnavailable(f"The book's server is unavailable: {error}"))
         case RequestValidationError():
             faults = _describe_faults(error)
-            return Refused(422, "invalid_request", faults, "See /docs for this request's schema.").problem
+            return Refused(422, "invalid_request", faults, "See /openapi.json for this request's schema.").problem
         case HTTPException():
             status = error.status_code
             code = HTTPStatus(status).name.lower()
-            return Refused(status, code, error.detail, "See /docs for the available endpoints.").problem
+            return Refused(status, code, error.detail, "See /openapi.json for the available endpoints.").problem
         case _:
             return Refused(500, "internal_error", "Internal gateway error.", "See the gateway's log.").problem
 

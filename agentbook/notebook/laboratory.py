@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import agentbook
@@ -447,7 +447,7 @@ class Experiment:
     def _start_process(self, **options: Any) -> None:
         settings, url = joining(self._book)
         # One task at a time, so that a frozen process has no open pull that could receive the takeover task.
-        settings = replace(settings, concurrency=1)
+        settings = settings.replace(concurrency=1)
         process = holder(self.plan.agent, settings=settings, url=url, engine=False, effects=self._effects, **options)
         self._processes.append(process)
 

@@ -5,19 +5,19 @@
 
 from __future__ import annotations
 
-import dataclasses
 import inspect
 import re
 import textwrap
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, get_args, get_type_hints
 
 import typer
 from docutils import nodes
 from sphinx.application import Sphinx
 from sphinx.util.docutils import SphinxDirective
+from sphinx.util.typing import stringify_annotation
 
 import agentbook
 from agentbook import crashlab, gateway, hooks
@@ -186,11 +186,12 @@ def errors() -> Iterator[str]:
 def settings() -> Iterator[str]:
     yield ".. py:class:: Settings\n   :module: agentbook"
     descriptions = attributes(agentbook.Settings)[1]
-    for field in dataclasses.fields(agentbook.Settings):
-        default = getattr(agentbook.Settings(), field.name)
-        default = str(default) if isinstance(default, Path) else default
-        yield f"   .. py:attribute:: {field.name}\n      :type: {field.type}\n      :value: {default!r}"
-        yield f"      ``AGENTBOOK_{field.name.upper()}``: {descriptions[field.name]}"
+    types = get_type_hints(agentbook.Settings)
+    for name, value in agentbook.Settings():
+        default = str(value) if isinstance(value, Path) else value
+        kind = stringify_annotation(types[name], "smart")
+        yield f"   .. py:attribute:: {name}\n      :type: {kind}\n      :value: {default!r}"
+        yield f"      ``AGENTBOOK_{name.upper()}``: {descriptions[name]}"
 
 
 def magics() -> Iterator[str]:

@@ -29,7 +29,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} runs are halted ({{ $labels.reason }}). Run `agentbook pending`."
+          summary: "{{ $value }} runs need an operator ({{ $labels.reason }}). Run `agentbook pending`."
 
       - alert: AgentbookNobodyAnswers
         expr: max by (job, kind) (agentbook_oldest_wait_seconds{kind=~"approval|question"}) > 4 * 3600

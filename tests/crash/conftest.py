@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
-from dataclasses import replace
 
 import pytest
 from support.agents import fleet
@@ -21,7 +20,7 @@ def agentbook_settings(agentbook_settings):
     An early redelivery is harmless while only one worker is alive, because a worker skips a task that it holds. A test
     with two live workers sets ``ack_wait=NEVER``.
     """
-    return replace(agentbook_settings, ack_wait=1.0)
+    return agentbook_settings.replace(ack_wait=1.0)
 
 
 @pytest.fixture

@@ -98,7 +98,7 @@ class Order(ExitStack):
     def __init__(self, place, failpoint: str = "", **settings) -> None:
         super().__init__()
         self.id = f"order-{next(orders)}"
-        self.place = replace(place, settings=replace(place.settings, **settings))
+        self.place = replace(place, settings=place.settings.replace(**settings))
         self.ledger = RunLedger(place.folder.with_name("ledger"), self.id)
         self.variables = {"BULK": "300000" if failpoint == "after_spill" else "0"}
         self.reader = self.enter_context(self.place.book(engine=False))

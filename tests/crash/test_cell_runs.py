@@ -43,7 +43,7 @@ def ledger(tmp_path, monkeypatch):
 @contextmanager
 def victim(book, run, fault):
     """A process that runs the cell, and what strikes it."""
-    settings = {**asdict(book.settings), "dir": str(book.settings.dir.absolute())}
+    settings = {**book.settings.model_dump(mode="json"), "dir": str(book.settings.dir.absolute())}
     order = json.dumps({"settings": settings, "run": run, "fault": asdict(fault)})
     process = fork(dict(os.environ), "support.agents.cells")
     process.stdin.write(f"{order}\n".encode())

@@ -1,7 +1,5 @@
 """Code that a kill has interrupted may have had other effects, so it asks before it runs again."""
 
-from dataclasses import replace
-
 import pytest
 from support import planned_agents
 from support.code_agents import coder, pydantic_coder
@@ -44,7 +42,7 @@ def killed(book, agent, tmp_path, request):
     def work(kill_at=0, failpoint="inside_tool", start=None, **settings):
         fault = Fault(failpoint, "crash", nth=kill_at) if kill_at else None
         first_run = {"start": start, "input": "go", "conversation": "stop" in request.node.name} if start else {}
-        return crashlab.holder(planned, settings=replace(book.settings, **settings), fault=fault, **first_run)
+        return crashlab.holder(planned, settings=book.settings.replace(**settings), fault=fault, **first_run)
 
     with work(kill_at=2, start="r") as victim:
         wait_until(lambda: book.pending())

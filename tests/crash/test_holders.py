@@ -2,7 +2,6 @@
 
 import json
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
 
 import pytest
 from support.agents import billing, dying, held
@@ -29,7 +28,7 @@ def claims(run):
 
 def holder_of_r(settings):
     # With one slot and no engine, a stalled holder has no open fetch that could receive its successor's messages.
-    settings = replace(settings, concurrency=1)
+    settings = settings.replace(concurrency=1)
     return crashlab.holder("support.agents.held:agent", engine=False, settings=settings, start="r", input="hi")
 
 

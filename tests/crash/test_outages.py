@@ -79,7 +79,7 @@ async def books(own_server):
     async with contextlib.AsyncExitStack() as stack:
 
         async def opened(url=own_server.target.url):
-            settings = replace(own_server.settings, ack_wait=1)
+            settings = own_server.settings.replace(ack_wait=1)
             return await stack.enter_async_context(await asyncio.to_thread(agentbook.open, url, settings=settings))
 
         yield opened
@@ -214,7 +214,7 @@ async def test_a_closed_book_stores_its_results_when_it_can(own_server, books, m
 
 @pytest.mark.rule("outages-are-waited-out")
 async def test_deliveries_that_an_outage_has_used_up_make_no_dead_letter(own_server):
-    settings = replace(own_server.settings, ack_wait=1)  # the kill may lose a delivery
+    settings = own_server.settings.replace(ack_wait=1)  # the kill may lose a delivery
     with agentbook.open(own_server.target.url, settings=settings, engine=False) as book:
         bank.open.set()
         run, connection = book.start(order, 1), book.core.connection

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 from contextlib import suppress
-from dataclasses import replace
 
 from support.agents.ledger import Ledger
 from support.agents.made_up import half, made_up
@@ -50,7 +49,7 @@ def test_programs_whose_processes_are_killed_everywhere_end_as_if_nothing_had_ha
     seed = random.SystemRandom().randrange(1_000_000)
     print(f"seed {seed}")
     rng = random.Random(seed)
-    settings = replace(settings, restart_limit=1000, concurrency=RUNS)
+    settings = settings.replace(restart_limit=1000, concurrency=RUNS)
     kinds = ("failures", "races"), ("failures", "races", "waits")
     programs = {f"r{number}": a_program(rng, *kinds[number % 2]) for number in range(RUNS)}
     with open_book(settings=settings) as book:

@@ -2,7 +2,6 @@
 
 import signal
 import time
-from dataclasses import replace
 from datetime import datetime, timedelta
 
 import pytest
@@ -60,7 +59,7 @@ def kinds(book, run):
 
 @pytest.mark.rule("an-interrupted-model-request-is-sent-again")
 def test_at_each_kill_point_only_a_request_without_its_answer_is_sent_again(settings, new_book, server, ledger):
-    apart = replace(settings, namespace=f"{settings.namespace}e")  # an engine dies there, which may be any run's
+    apart = settings.replace(namespace=f"{settings.namespace}e")  # an engine dies there, which may be any run's
     victims = {
         failpoint: victim(
             apart if failpoint == "after_save" else settings,

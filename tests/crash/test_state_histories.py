@@ -67,7 +67,7 @@ class Trial:
         self.folder = folder / "mine"
         write_initial_files(self.folder)
         self.variables = initial_variables()
-        self.book = agentbook.open(settings=replace(settings, ack_wait=NEVER))
+        self.book = agentbook.open(settings=settings.replace(ack_wait=NEVER))
         self.runs = {}
         """The runs that are not purged. A fork has the position of its call."""
 
@@ -131,7 +131,7 @@ class Trial:
             # An adapter also passes `after_intent` when it runs an interrupted call again.
             fault = Fault(point, kind, tool=step.tool, nth=2 if repeats and self.is_adapted(step) else 1)
         environment = {"DRIVER": self.driver, "TRAPS": str(self.traps)}
-        settings = replace(self.book.settings, concurrency=1)  # so that a stalled worker receives no task
+        settings = self.book.settings.replace(concurrency=1)  # so that a stalled worker receives no task
         if run.journal():
             execute(run, operations.resume, force=True, remote=True)
         if step is not None and fault is None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
@@ -115,7 +114,7 @@ def test_a_wait_over_the_death_of_the_server_fires_once_and_not_early(own_server
             woken.setdefault(ctx.run, []).append(datetime.now(UTC))
             await ctx.complete(ctx.woken)
 
-    settings = replace(own_server.settings, ack_wait=1)  # the kill may lose a delivery
+    settings = own_server.settings.replace(ack_wait=1)  # the kill may lose a delivery
     with open_book(own_server.target.url, settings=settings) as book:
         runs = [book.start(naps, run_id=f"r{number}") for number in range(5)]
         wait_until(lambda: all(run.status in ("waiting", "completed") for run in runs))

@@ -203,7 +203,7 @@ def test_a_visitor_cannot_set_a_trait(visitor):
 
 
 def test_the_author_can_allow_the_other_controls(visitor):
-    settings = "dataclasses.replace(book.settings, visitor_right='run')"
+    settings = "book.settings.replace(visitor_right='run')"
     assert visitor.execute(f"import dataclasses\nother = agentbook.open(settings={settings})").errors == []
     card = visitor.execute("run = other.start(greeter, 'hi')\nrun.wait()\nrun").chat
     assert "run" in ask(visitor, card, type="fork", position="", value='"edited"', request="one")

@@ -78,7 +78,7 @@ def at_rest(book):
 
 def attacher(settings, fault=None):
     """A process that attaches when it is told to, and to which the fault happens then."""
-    given = json.dumps({**asdict(settings), "dir": str(settings.dir)})
+    given = settings.model_dump_json()
     return subprocess.Popen(
         [sys.executable, "-m", "support.agents.attacher", "r", given, json.dumps(fault and asdict(fault))],
         stdin=subprocess.PIPE,

@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from agentbook import crashlab
@@ -84,7 +84,7 @@ def beginning(request, lease: Lease, folder: Path, *, ack_wait: float) -> Genera
         running = {}
         for item in request.session.items:
             if item.path == request.path and hasattr(item.function, "cell"):
-                place = Place(replace(settings, namespace=f"cell{os.urandom(4).hex()}"), folder / str(len(running)))
+                place = Place(settings.replace(namespace=f"cell{os.urandom(4).hex()}"), folder / str(len(running)))
                 place.folder.mkdir()
                 running[item.nodeid] = pool.submit(item.function.cell, place, **item.callspec.params)
         yield running

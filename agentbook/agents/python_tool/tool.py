@@ -55,7 +55,7 @@ def python_tool(
         approve: As for `tool`. By default, each piece of code waits for an approval.
         timeout: The seconds after which the code is stopped, not counting the time to load its variables.
         env: The names of environment variables that the code needs. It gets only these, and basic ones such as
-            ``PATH``. The code can print their values, so name a credential in ``agentbook.open(secrets=…)`` too.
+            ``PATH``. The code can print their values, so name a credential in `Settings.secrets` too.
         variables: The variables with which each new run starts.
 
     Raises:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
-from agentbook.base.settings import Settings
+from agentbook.base.settings import Settings, server_url
 from agentbook.book.proofs.seals import check_seal
 from agentbook.book.reading.outcome import check_tree
 from agentbook.durable.journal.check import CheckReport
 from agentbook.durable.runs import storage
 from agentbook.jetstream.client import streams
-from agentbook.jetstream.client.connection import connect
+from agentbook.jetstream.client.connection import connect, parse
 from agentbook.jetstream.client.messages import Target
 from agentbook.jetstream.server import embedded
 
@@ -22,12 +22,20 @@ def audit(settings: Settings) -> None:
     Raises:
         AssertionError: A journal violates an invariant. The message names the invariant and the record.
     """
-    lease = embedded.acquire(settings)
+    settings = settings.with_environment()
+    url = server_url(None, settings)
+    lease = None
+    if url is None:
+        lease = embedded.acquire(settings)
+        target = lease.target
+    else:
+        target = parse(url)
     try:
         with ThreadPoolExecutor(1) as pool:  # in a notebook or an async test, this thread already runs an event loop
-            reports = pool.submit(asyncio.run, _check_runs(lease.target, settings)).result()
+            reports = pool.submit(asyncio.run, _check_runs(target, settings)).result()
     finally:
-        lease.release()
+        if lease is not None:
+            lease.release()
     broken = [f"run {run}: {report}" for run, report in reports.items() if not report]
     if broken:
         raise AssertionError("\n".join(broken))

@@ -10,7 +10,6 @@ import copy
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
-from dataclasses import replace
 from datetime import datetime
 from typing import Literal, NamedTuple
 
@@ -89,7 +88,7 @@ class _Comparison:
 
     def __init__(self, root: LoadedRun, redactor: Redactor | None, *, strict: bool) -> None:
         self._strict = strict
-        self._settings = replace(Settings.from_environment(), max_calls=sys.maxsize)
+        self._settings = Settings(max_calls=sys.maxsize).with_environment()
         self._names = Names(self._settings.namespace)
         # Secrets are redacted in the recording, so the current values are redacted before they are compared.
         self._redactor = redactor or Redactor(self._settings.secrets)

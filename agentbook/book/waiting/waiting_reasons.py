@@ -119,7 +119,7 @@ def _is_news(core: Core, run: RunSnapshot, reason: Reason) -> bool:
 
 def for_this_book(core: Core, command: str) -> str:
     """Prefix a command with the variables that it needs to find this book from another terminal in this folder."""
-    defaults = Settings.from_environment()
+    defaults = Settings().with_environment()
     names = ("dir", "durability", "namespace") if core.embedded else ("namespace",)
     needed = {name: str(getattr(core.settings, name)) for name in names}
     needed = {name: value for name, value in needed.items() if value != str(getattr(defaults, name))}

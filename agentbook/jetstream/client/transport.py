@@ -102,8 +102,8 @@ class Transport:
         self.up = asyncio.Event()
         self.on_drop: set[Callable[[], None]] = set()
 
-    async def open(self, target: Target, *, name: str, timeout: float) -> None:
-        """Try each server of `target` once, and raise `ConnectFailed` if none accepts the connection."""
+    async def open(self, target: Target, *, name: str, timeout: float, **login: Any) -> None:
+        """Try each server once, and raise `ConnectFailed` if none accepts. `login` has further options of nats-py."""
         self._tries = len(target.servers)
         self.reconnect_pause = 0.1 if target.embedded else 0.5
         if target.url.startswith("ws"):
@@ -129,6 +129,7 @@ class Transport:
                 disconnected_cb=self._disconnected,
                 reconnected_cb=self._reconnected,
                 closed_cb=self._closed,
+                **login,
             )
         except BaseException as error:
             causes = self._connecting

@@ -87,7 +87,7 @@ def _successor(folder: Folder, last: _Identity, new: _Identity, draft: Path) -> 
     """Return `new`, with what it inherits from the identity that was found in the folder."""
     description = _copied(folder, last, draft) if folder.store.exists() else None
     if description:
-        return new._replace(copy=Copy(secrets.token_hex(8), _printable(description)))
+        return new._replace(copy=Copy(secrets.token_hex(8), printable(description)))
     if new.birth is None:
         has_stayed = (last.path, last.host) == (new.path, new.host)
     else:
@@ -130,7 +130,7 @@ def _read(folder: Folder) -> _Identity | None:
     data = json_object(read_small(folder.identity_file))
     match data.get("copy"):
         case [str(copy_id), str(what)] if _ID.fullmatch(copy_id):
-            copy = Copy(copy_id, _printable(what))
+            copy = Copy(copy_id, printable(what))
         case _:
             copy = None
     match data:
@@ -141,5 +141,5 @@ def _read(folder: Folder) -> _Identity | None:
             return None
 
 
-def _printable(text: str) -> str:
+def printable(text: str) -> str:
     return "".join(character if character.isprintable() else "?" for character in text[:_MAX_DESCRIPTION])

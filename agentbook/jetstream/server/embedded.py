@@ -28,6 +28,7 @@ from agentbook.jetstream.client.messages import Target
 from agentbook.jetstream.server.copy_detection import folder_id
 from agentbook.jetstream.server.credentials import Contact
 from agentbook.jetstream.server.folder import Folder, explain, json_object
+from agentbook.jetstream.server.host_note import names_other_host, open_elsewhere, refuse_other_host
 from agentbook.jetstream.server.nats_server import end_orphan, find_server
 
 Answer = dict[str, Any]
@@ -60,6 +61,7 @@ class Status:
     """The state of an embedded server, as reported by its supervisor.
 
     Attributes:
+        binary: The server's program. None if the supervisor is of version 0.1.0, which does not report it.
         server_pid: None while the server is restarting.
         leases: The ids of the processes that hold a lease.
         restarts: The number of times the supervisor has restarted the server.
@@ -71,6 +73,7 @@ class Status:
     dir: Path
     url: str
     durability: str
+    binary: str | None
     supervisor_pid: int
     server_pid: int | None
     leases: list[int]
@@ -103,7 +106,7 @@ class Lease:
         if not self._released.is_set():
             return self.target
         with contextlib.suppress(ServerError):
-            found = examine(replace(self._settings, dir=self.dir))
+            found = examine(self._settings.replace(dir=self.dir))
             if found is not None and found[1].folder_id == self.target.folder_id:
                 return found[1]
         return self.target
@@ -150,6 +153,7 @@ class Lease:
             if not folder.holds_book():
                 raise FileNotFoundError(errno.ENOENT, "")
             self._check_same_folder(folder_id(folder))
+            refuse_other_host(folder)
             if start and not folder.locked():
                 folder.check()
                 _spawn(self._settings, folder)
@@ -200,11 +204,16 @@ def acquire(settings: Settings) -> Lease:
     """Acquire a lease on the folder's server, starting the server if necessary. Thread-safe.
 
     Raises:
-        ConfigError: The server is already running with a different durability.
-        ServerError: The folder is unusable, nats-server is not installed, or the server fails to start.
+        ConfigError: The server is already running with a different durability or program.
+        ServerError: The folder is unusable or is open on another machine, or nats-server is missing or fails to start.
     """
     folder = Folder(settings.dir)
+    chosen = settings.nats_server and find_server(settings.nats_server)
     held, answer = _hold(settings, folder)
+    running = answer.get("binary", "another program")
+    if chosen and chosen.resolve() != Path(running).resolve():
+        held.close()
+        raise ConfigError(f"The server in {folder.path} is {running}, not {chosen}. Run `agentbook server down` first.")
     if answer["trouble"]:
         held.close()
         raise ServerError(str(answer["trouble"]), "store_unavailable")
@@ -227,9 +236,12 @@ def examine(settings: Settings) -> tuple[Status, Target] | None:
         if found is not None:
             sock, answer = found
             return _to_status(folder, sock, answer), _target(answer)
+        refuse_other_host(folder)
         if not folder.locked():
             return None
         if time.monotonic() > end:
+            if names_other_host(folder):
+                raise open_elsewhere(folder)
             raise ServerError(
                 f"Supervisor process {_supervisor_pid(folder)} is not responding. If this persists, kill it by force; "
                 "open books will start a new one."
@@ -252,6 +264,7 @@ def down(settings: Settings, *, force: bool = False) -> bool:
         found = _request(folder, {"op": "down", "force": force})
         if found is not None:
             break
+        refuse_other_host(folder)
         if not (folder.locked() or system.locked(folder.store_lock_file)) or time.monotonic() > end:
             return ran
         ran = True
@@ -293,7 +306,7 @@ def one_sync(settings: Settings) -> Generator[Settings]:
         return
     down(settings)
     try:
-        yield replace(settings, durability="process", server_grace=1.0)  # so that it does not outlive a killed caller
+        yield settings.replace(durability="process", server_grace=1.0)  # so that it does not outlive a killed caller
     finally:
         down(settings)
     for path in Folder(settings.dir).store.rglob("*"):
@@ -334,10 +347,12 @@ def _hold(settings: Settings, folder: Folder) -> tuple[socket.socket, Answer]:
             folder.check()
             prepared = True
         if folder.locked():
-            # A supervisor is starting or stopping.
-            time.sleep(0.02)
+            refuse_other_host(folder)
+            time.sleep(0.02)  # a supervisor is starting or stopping
         else:
             _spawn(settings, folder)
+    if names_other_host(folder):  # that machine is frozen, and the disk keeps its lock
+        raise open_elsewhere(folder)
     raise ServerError(
         f"{folder.path} is in use by another server (supervisor {_supervisor_pid(folder)}) that is not responding: "
         "stop that process",
@@ -361,7 +376,7 @@ def _spawn(settings: Settings, folder: Folder) -> None:
         "-m",
         "agentbook.jetstream.server.supervisor",
         str(folder.path),
-        str(find_server()),
+        str(find_server(settings.nats_server)),
     ]
     try:
         started = system.run_apart(
@@ -428,6 +443,7 @@ def _to_status(folder: Folder, sock: socket.socket, answer: Answer) -> Status:
         dir=folder.path,
         url=_target(answer).url,
         durability=answer["durability"],
+        binary=answer.get("binary"),
         supervisor_pid=answer["keeper"],
         server_pid=answer["server"],
         leases=answer["leases"],

@@ -36,7 +36,7 @@ _SMALL_BYTES = 64 * 1024
 _OTHERS = stat.S_IRWXG | stat.S_IRWXO
 _OTHERS_WRITE = stat.S_IWGRP | stat.S_IWOTH
 _BOOK_ENTRY = re.compile(
-    r"\.gitignore|\.probe-.*|jetstream|identity\.json|keeper\.lock|server\.(conf|log|log\.1|pem|url)"
+    r"\.gitignore|\.probe-.*|jetstream|(host|identity)\.json|keeper\.lock|server\.(conf|log|log\.1|pem|url)"
     r"|supervisor\.(json|key|lock)|(keys|token)(-.*)?|nats-server.*\.ports"
 )
 _ELSEWHERE = f"choose another folder with dir=… ({NEW_BOOK_FORGETS})"
@@ -66,6 +66,7 @@ class Folder:
         self.identity_file = self.path / "identity.json"
         self.log = self.path / "server.log"
         self.lock_file = self.path / "supervisor.lock"
+        self.note_file = self.path / "host.json"
         self.state_file = self.path / "supervisor.json"
         self.store = self.path / "jetstream"
         self._store_mark = self.store / ".keep"
@@ -87,7 +88,8 @@ class Folder:
     def check(self) -> None:
         """Raise `ServerError` if the folder is unsafe, has lost its store, is not writable, or is on a full disk."""
         try:
-            entries = self.secure([self.identity_file, self.log, self.lock_file, self.store_lock_file, self.store])
+            files = [self.identity_file, self.log, self.lock_file, self.note_file, self.store_lock_file]
+            entries = self.secure([*files, self.store])
             if self.holds_book() and not (self._store_mark.exists() or self.streams()):
                 raise ServerError(
                     f"the store {self.store} is missing: move it back, or restore a backup. To start with an empty "

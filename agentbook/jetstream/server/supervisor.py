@@ -8,7 +8,8 @@ A *lease* is an open loopback connection to the supervisor, on which both sides 
 exits, even after SIGKILL.
 
 The server and supervisor exit `server_grace` seconds after the last lease is released, on `agentbook server down`
-or SIGTERM, or when the folder disappears. Except after `down`, any remaining lease starts a new supervisor.
+or SIGTERM, when the folder disappears, or when another machine has taken it over (host_note.py). Except after `down`,
+any remaining lease starts a new supervisor.
 
 ``python -m agentbook.jetstream.server.supervisor FOLDER BINARY DURABILITY GRACE`` detaches and prints one line of JSON
 once the server is listening or has failed. To start quickly, it imports only the standard library and `cryptography`.
@@ -34,6 +35,7 @@ from agentbook.base.errors import ServerError
 from agentbook.jetstream.server import copy_detection
 from agentbook.jetstream.server.credentials import CONTACT_FILE, Contact
 from agentbook.jetstream.server.folder import Folder, explain, json_object, write_private
+from agentbook.jetstream.server.host_note import HostNote
 from agentbook.jetstream.server.nats_server import NatsServer
 
 _CHECK = 0.2  # Seconds between checks that the store still exists. The server itself does not notice.
@@ -143,9 +145,11 @@ class _Clients:
 class Supervisor:
     """Keeps a folder's server running while any client holds a lease."""
 
-    def __init__(self, folder: Folder, lock: int, binary: str, durability: str, grace: float) -> None:
+    def __init__(self, folder: Folder, lock: int, note: HostNote, binary: str, durability: str, grace: float) -> None:
         self._folder = folder
         self._lock = lock
+        self._note = note
+        self._binary = binary
         self._durability = durability
         self._grace = grace
         self._started = time.time()
@@ -175,7 +179,7 @@ class Supervisor:
             self._clients.serve(self._next_timeout())
             if self._server.lost_store():
                 self._server.kill()
-            if not self._folder.owns(self._lock):
+            if not self._owns_folder():
                 return
             self._revive()
             if not self._clients.leases() and time.monotonic() - self._clients.unused_since >= self._grace:
@@ -186,8 +190,10 @@ class Supervisor:
         # Close the listener first, so that a new client finds no supervisor and waits for the lock.
         self._withdraw_contact()
         self._clients.stop_listening()
+        if self._note.is_lost:
+            self._server.kill()  # an orderly stop would write to another server's store
         self._server.stop()
-        if self._folder.owns(self._lock):
+        if self._owns_folder():
             with contextlib.suppress(OSError):  # The secrets are worthless now.
                 self._server.remove_secrets()
                 if self._private != self._folder.path:
@@ -197,10 +203,13 @@ class Supervisor:
                 self._send(client, {"bye": True})
             client.socket.close()
 
+    def _owns_folder(self) -> bool:
+        return self._folder.owns(self._lock) and not self._note.is_lost
+
     def _withdraw_contact(self) -> None:
         """Delete the contact file: on Windows, connecting to a closed port takes two seconds."""
         # If the folder was deleted and recreated, it may belong to another supervisor.
-        if self._folder.owns(self._lock):
+        if self._owns_folder():
             for place in self._folder.private_folders():
                 with contextlib.suppress(OSError):  # most places have none
                     (place / CONTACT_FILE).unlink()
@@ -263,7 +272,7 @@ class Supervisor:
     def _answer(self, client: _Client, request: dict[str, object]) -> None:
         if not self._contact.is_from("client", request):
             raise ValueError("wrong key for this folder")
-        if not self._folder.owns(self._lock):
+        if not self._owns_folder():
             raise ValueError("the folder was moved, so this supervisor is exiting")
         if self._trouble and request["op"] != "down":
             self._restart()  # The caller may have just fixed the problem.
@@ -287,6 +296,7 @@ class Supervisor:
         return {
             "keeper": os.getpid(),
             "server": self._server.pid,
+            "binary": self._binary,
             "port": login.port,
             "user": login.user,
             "password": login.password,
@@ -318,8 +328,10 @@ def main() -> None:
             if lock is None:
                 _report({})  # another supervisor has the folder
                 return
+            note = HostNote(folder)  # before anything else in the folder is changed
+            cleanup.callback(note.remove)
             copy_detection.recognise(folder)
-            supervisor = Supervisor(folder, lock, binary, durability, float(grace))
+            supervisor = Supervisor(folder, lock, note, binary, durability, float(grace))
             cleanup.callback(supervisor.close)
             supervisor.start()
             _report({})

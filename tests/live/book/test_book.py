@@ -5,7 +5,6 @@ import gc
 import os
 import signal
 import threading
-from dataclasses import replace
 from pathlib import Path
 
 import pandas as pd
@@ -70,7 +69,7 @@ async def test_an_async_function_awaits_runs(book):
 
 @pytest.mark.anyio
 async def test_async_code_goes_on_while_runs_are_started(own_server):
-    settings = replace(own_server.settings, namespace="many", ack_wait=NEVER, append_deadline=NEVER)
+    settings = own_server.settings.replace(namespace="many", ack_wait=NEVER, append_deadline=NEVER)
     async with agentbook.open(own_server.target.url, settings=settings) as book:
         book.register(greeter())
         suspend(own_server.pid)

@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-from dataclasses import replace
 
 import pytest
 from support.deadlines import DEADLINE
@@ -194,7 +193,7 @@ async def test_a_stream_survives_a_server_restart(own_server):
         yield "is done."
 
     agent = Agent("holder", model=ScriptedModel([ToolCall("hold"), answer]), tools=[gate.tool()])
-    settings = replace(own_server.settings, ack_wait=Settings().ack_wait)  # a redelivery would add events
+    settings = own_server.settings.replace(ack_wait=Settings().ack_wait)  # a redelivery would add events
     async with Book(own_server.target, settings, None) as book:
         run = book.start(agent, "hi", run_id="restarted")
         events = []

@@ -4,7 +4,6 @@ import http.client
 import re
 import shutil
 from contextlib import closing
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -15,7 +14,7 @@ from support.gateways import serving
 import agentbook
 from agentbook import Agent, ScriptedModel
 from agentbook.base.errors import ConfigError
-from agentbook.gateway import agui, api, app, docs, mcp, page, streams, tokens
+from agentbook.gateway import agui, api, app, mcp, page, streams, tokens
 from agentbook.gateway.authorization import check_closed
 from agentbook.gateway.bridge import routes as bridge
 from agentbook.jetstream.client.streams import ACCESS
@@ -24,11 +23,11 @@ from agentbook.jetstream.server import embedded
 MARKUP = "<img src=x onerror=alert(1)>"
 ROUTES = [
     (method, route.path)
-    for topic in (agui, api, bridge, docs, mcp, page, streams)
+    for topic in (agui, api, bridge, mcp, page, streams)
     for route in topic.router.routes
     for method in route.methods
 ]
-PUBLIC = {"/", "/docs", "/docs/{name}", "/healthz", "/page/files/{name}"}
+PUBLIC = {"/", "/healthz", "/page/files/{name}"}
 CLOSED = {each for each in ROUTES if each[1] not in PUBLIC}
 
 
@@ -218,17 +217,18 @@ def test_markup_in_a_run_is_never_served_as_executable_content(gateway):
     gateway.book.start(asking, MARKUP, run_id="marked", title=MARKUP, labels={MARKUP: MARKUP})
     assert MARKUP in gateway.http.get("/runs/marked?wait=50s").text
     of_the_run = [f"/runs/marked/{each}" for each in ("steps/main/journal", "graph", "check", "costs", "export")]
-    for path in ("/runs", "/pending", f"/runs/{MARKUP}", f"/docs/{MARKUP}", f"/runs?status={MARKUP}", *of_the_run):
+    for path in (
+        "/runs",
+        "/pending",
+        f"/runs/{MARKUP}",
+        f"/page/files/{MARKUP}",
+        f"/runs?status={MARKUP}",
+        *of_the_run,
+    ):
         answer = gateway.http.get(path)
         assert MARKUP not in answer.text or not re.search("html|xml", answer.headers["content-type"])
         assert answer.headers.get("x-content-type-options") == "nosniff"
         assert answer.headers["content-security-policy"].startswith("default-src 'self';")
-
-
-def test_docs_scripts_are_self_hosted(gateway):
-    stranger = gateway.client()
-    named = re.findall(r'(?:src|href)="(?!data:)(.*?)"', stranger.get("/docs").text)
-    assert [stranger.get(f"/{each}").status_code for each in named] == [200] * 3
 
 
 @pytest.mark.usefixtures("no_periodic_check")
@@ -272,7 +272,7 @@ def test_the_book_does_not_hold_its_tokens(gateway):
 
 def test_a_token_outlives_the_nats_server_and_is_not_good_for_a_copy_of_the_folder(settings, tmp_path):
     def in_folder(name, function, given):
-        there = replace(settings, dir=tmp_path / name, namespace=None)
+        there = settings.replace(dir=tmp_path / name, namespace=None)
         try:
             with agentbook.open(settings=there) as book:
                 return call(book, function, given)

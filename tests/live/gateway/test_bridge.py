@@ -5,7 +5,6 @@ import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import replace
 from datetime import timedelta
 
 import httpx2
@@ -589,7 +588,7 @@ def test_heartbeat_text_reaches_observers(gateway, alone):
 
 
 def test_a_task_stays_by_heartbeats_and_without_them_goes_to_a_client_that_fences_the_first(settings):
-    with served(replace(settings, ack_wait=1.5)) as gateway:
+    with served(settings.replace(ack_wait=1.5)) as gateway:
         worker = Worker(gateway)
         moments = [time.monotonic()]  # a heartbeat or the first call lies between any two
         first = worker.start()

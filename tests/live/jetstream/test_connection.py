@@ -2,7 +2,6 @@
 
 import asyncio
 import time
-from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -124,7 +123,7 @@ async def test_publish_decided_reports_the_cause_at_its_deadline(connection):
 
 
 async def test_publish_decided_tries_until_its_deadline(connection):
-    connection.settings = replace(connection.settings, append_deadline=DEADLINE)
+    connection.settings = connection.settings.replace(append_deadline=DEADLINE)
     began = time.monotonic()
     with pytest.raises(Undecided):
         await connection.publish_decided("nobody.listens", b"x", deadline=0.4)

@@ -2,7 +2,6 @@
 
 import asyncio
 import re
-from dataclasses import replace
 
 import pytest
 from support.nats_servers import NatsServer
@@ -68,7 +67,7 @@ def test_server_in_use_is_described_with_its_restarts_durability_streams_and_clo
 
 
 def test_real_writes_are_timed_and_removed_and_the_other_durability_is_weighed(settings):
-    settings = replace(settings, durability="disk")
+    settings = settings.replace(durability="disk")
     with agentbook.open(settings=settings) as book:
         check = examine(settings)["writing"]
         journal = book.core.service.call(book.core.connection.state, JOURNAL)
@@ -97,14 +96,14 @@ def test_folder_that_is_a_file_fails_before_anything_is_started(settings):
     assert checks["folder"].verdict == "fail"
     assert "is a file" in checks["folder"].found
     assert "supervisor" not in checks
-    below = examine(replace(settings, dir=settings.dir / "below"))["folder"]
+    below = examine(settings.replace(dir=settings.dir / "below"))["folder"]
     assert (below.verdict, below.found) == ("fail", f"{settings.dir} is a file, not a folder")
     settings.dir.unlink()
 
 
 def test_uncreatable_folder_fails(settings, mounted):
     place = mounted("ro,size=1m") / "book"
-    assert "read-only" in examine(replace(settings, dir=place))["folder"].found
+    assert "read-only" in examine(settings.replace(dir=place))["folder"].found
 
 
 def test_url_check_ignores_the_folder(settings, tmp_path):

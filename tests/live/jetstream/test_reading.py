@@ -2,7 +2,6 @@
 
 import asyncio
 from contextlib import aclosing
-from dataclasses import replace
 
 import pytest
 from support.deadlines import DEADLINE, NEVER
@@ -45,7 +44,7 @@ async def test_read_of_5000_interleaved_messages_is_complete_and_ordered(connect
 
 
 async def test_unreadable_message_counts_as_missing_only_if_the_disk_is_writable(own_server):
-    settings = replace(own_server.settings, append_deadline=DEADLINE)
+    settings = own_server.settings.replace(append_deadline=DEADLINE)
     connection = await connect(own_server.target, settings, provision=True)
     subject, store = connection.names.journal("r", "s"), own_server.folder / "jetstream"
     try:
@@ -54,7 +53,7 @@ async def test_unreadable_message_counts_as_missing_only_if_the_disk_is_writable
         own_server.stop()
         own_server.start()  # with an empty cache
         away = store.rename(own_server.folder / "away")
-        connection.settings = replace(settings, append_deadline=0.3)  # limits the write that must fail, but no read
+        connection.settings = settings.replace(append_deadline=0.3)  # limits the write that must fail, but no read
         with pytest.raises(JournalUnavailable, match="Check its disk"):
             await connection.last(JOURNAL, subject)
         connection.settings = settings

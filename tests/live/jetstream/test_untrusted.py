@@ -219,7 +219,7 @@ def test_copy_made_of_hard_links_does_not_join_the_originals_server(settings, tm
     lease = embedded.acquire(settings)
     try:
         shutil.copytree(settings.dir, tmp_path / "copy", copy_function=os.link)
-        refusal(replace(settings, dir=tmp_path / "copy"), "is a hard link")
+        refusal(settings.replace(dir=tmp_path / "copy"), "is a hard link")
     finally:
         lease.release()
 
@@ -248,7 +248,7 @@ print(request)
 
 
 def test_unpacked_folder_opens_without_the_secrets_that_came_with_it(settings, tmp_path):
-    sent = replace(settings, dir=tmp_path / "sent")
+    sent = settings.replace(dir=tmp_path / "sent")
     with agentbook.open(settings=sent) as book:
         known_token, _ = _own_token(book)
     known_key = signing_key(sent)
@@ -275,7 +275,7 @@ def test_owners_token_is_revoked_once_others_could_read_it(book):
 
 @pytest.mark.parametrize("name", ["keys", "keys/0001-0.key"])
 def test_signing_keys_are_neither_read_nor_written_through_a_link(settings, thesis, tmp_path, name):
-    key = create_key(replace(settings, dir=tmp_path / "other"))
+    key = create_key(settings.replace(dir=tmp_path / "other"))
     path = settings.dir / name
     path.parent.mkdir(parents=True)
     path.symlink_to(key if path.suffix else key.parent)
@@ -342,7 +342,7 @@ for folder, _, files in os.walk(sys.argv[1]):
 
 
 def test_unpacked_folder_is_closed_to_other_users_when_it_is_opened(settings, stranger, tmp_path):
-    closed_book(replace(settings, dir=tmp_path / "sent"))
+    closed_book(settings.replace(dir=tmp_path / "sent"))
     unpack(tmp_path / "sent", settings.dir, folders=0o777, files=0o666)
     assert "private words" in output_of(stranger(READ_EVERYTHING, "book"))
     with agentbook.open(settings=settings):
@@ -422,7 +422,7 @@ def _is_free(address):
 
 def test_server_with_another_certificate_is_refused_although_it_would_accept_the_password(settings, tmp_path):
     target = closed_book(settings)
-    other = replace(settings, dir=tmp_path / "other")
+    other = settings.replace(dir=tmp_path / "other")
     lease = embedded.acquire(other)
     try:
         misdirected = replace(lease.target, fingerprint=target.fingerprint, lease=None)
@@ -447,7 +447,7 @@ def test_book_on_a_mount_without_modes_keeps_its_secrets_elsewhere(settings, str
     for name in ("home", "disk", "mount"):
         (tmp_path / name).mkdir()
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
-    settings = replace(settings, dir=tmp_path / "mount" / "book")
+    settings = settings.replace(dir=tmp_path / "mount" / "book")
     subprocess.run(["bindfs", *options.split(), tmp_path / "disk", tmp_path / "mount"], check=True)
     try:
         closed_book(settings)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import asyncio
 import builtins
-import dataclasses
 import inspect
 import linecache
 import os
@@ -226,7 +225,7 @@ def test_every_magic_that_a_page_mentions_exists():
 
 
 def test_every_variable_that_a_page_mentions_is_a_setting():
-    known = {"URL", "MODELS", "KEY", *(field.name.upper() for field in dataclasses.fields(agentbook.Settings))}
+    known = {"URL", "MODELS", "KEY", *map(str.upper, agentbook.Settings.model_fields)}
     known |= {"HOOK", "WEBHOOK_SECRET", "WEBHOOK_URL"}
     assert [(page, name) for page, (name,) in mentions(r"AGENTBOOK_(\w+)") if name not in known] == []
 

@@ -18,7 +18,6 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import replace
 from pathlib import Path
 
 from support.clock_jumps import set_clock
@@ -178,7 +177,7 @@ class Site(ExitStack):
     def __init__(self, folder: Path, settings: Settings) -> None:
         super().__init__()
         self.folder = folder
-        self.settings = replace(settings, dir=folder / "disk" / "book")
+        self.settings = settings.replace(dir=folder / "disk" / "book")
         (folder / "disk").mkdir()
         if is_isolated():
             self.disk = Disk(folder / "disk")

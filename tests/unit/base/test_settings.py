@@ -1,132 +1,84 @@
-"""Settings: defaults, environment overrides and validation."""
+"""Settings: the order of argument, variable and default, and validation."""
 
 from __future__ import annotations
 
-import dataclasses
 from pathlib import Path
 
 import pytest
 
+import agentbook
 from agentbook.base.errors import ConfigError
-from agentbook.base.settings import Settings, url_from_environment
+from agentbook.base.settings import Settings, server_url, url_from_environment
+
+PATH = (Path("a"), "b", Path("b"), [5])
+SECONDS = (7.5, "8", 8.0, ["soon", "0", "inf", True, [1]])
+COUNT = (2, "3", 3, ["2.5", "0", True, [1]])
+SWITCH = (False, "on", True, ["maybe", []])
+
+# An argument, the text of a variable, its value, and invalid values. Invalid strings are also tried as variables.
+TABLE = {
+    **dict.fromkeys(["dir", "nats_server", "nats_credentials", "nats_cert", "nats_key"], PATH),
+    **dict.fromkeys(["ack_wait", "append_deadline", "catch_up_timeout", "key_wait_limit"], SECONDS),
+    **dict.fromkeys(["retention", "server_grace"], SECONDS),
+    **dict.fromkeys(["max_calls", "loop_state_max_bytes", "max_queued_inputs", "max_depth"], COUNT),
+    **dict.fromkeys(["max_children", "concurrency"], COUNT),
+    **dict.fromkeys(["metrics", "legacy_step_events", "replay_waits"], SWITCH),
+    "heartbeat": (2.0, "0.25", 0.25, ["30", "0", []]),
+    "restart_limit": (1, "1000", 1000, ["0", "1001", None]),
+    "replicas": (None, "5", 5, ["0", "6", []]),
+    "durability": ("disk", "process", "process", ["memory", 1]),
+    "visitor_right": ("talk", "run", "run", ["all", 1]),
+    "namespace": (None, "team-a_1", "team-a_1", ["a.b", "a b", ">", 5]),
+    "model_concurrency": ({"*": 2}, "a:b=8, *=16", {"a:b": 8, "*": 16}, ["8", "a=0", "a=many", 8, {"a": True}]),
+    "unknown_errors": (("a.B",), "c.D, e.F,", ("c.D", "e.F"), ["Timeout", KeyError, [KeyError], ["a.B,c.D"]]),
+    "secrets": (("A",), "SHOP_DSN", ("SHOP_DSN",), ["sk-hunter2", [None], {"A": "hunter2"}]),
+}
 
 
-def test_empty_environment_gives_the_defaults() -> None:
-    assert Settings.from_environment({}) == Settings()
+@pytest.mark.rule("settings-have-one-order")
+@pytest.mark.parametrize("name", Settings.model_fields)
+def test_argument_wins_over_variable_over_default_and_a_bad_value_is_refused(name, monkeypatch, tmp_path):
+    argument, text, value, invalid = TABLE[name]
+    variable = f"AGENTBOOK_{name.upper()}"
+    other = {"max_depth": 4} if name == "nats_cert" else {"nats_cert": "cert.pem"}
+    omitted, given = Settings(**other), Settings(**other, **{name: argument})
+
+    monkeypatch.setenv(variable, " \r")
+    assert getattr(omitted.with_environment(), name) == Settings.model_fields[name].default
+    assert getattr(given.with_environment(), name) == argument
+    monkeypatch.setenv(variable, text)
+    assert getattr(omitted.with_environment(), name) == value
+    assert getattr(given.with_environment(), name) == argument
+    assert getattr(Settings(**{name: text}), name) == value
+
+    monkeypatch.chdir(tmp_path)
+    for bad in invalid:
+        with pytest.raises(ConfigError, match=name) as refusal:
+            agentbook.open(settings=Settings(**{name: bad}))
+        assert "hunter2" not in str(refusal.value)
+        if isinstance(bad, str):
+            monkeypatch.setenv(variable, bad)
+            with pytest.raises(ConfigError, match=name):
+                agentbook.open()
+    assert not list(tmp_path.iterdir())
 
 
-def test_dir_accepts_a_string() -> None:
-    assert Settings(dir="elsewhere").dir == Path("elsewhere")
+def test_url_and_folder_are_one_choice(monkeypatch):
+    monkeypatch.setenv("AGENTBOOK_URL", "nats://company")
+    monkeypatch.setenv("AGENTBOOK_DIR", "elsewhere")
+    assert server_url(None, Settings(durability="process").with_environment().replace(ack_wait=5)) == "nats://company"
+    assert server_url(None, Settings(dir=".agentbook").with_environment()) is None
+    assert server_url("nats://own", Settings()) == "nats://own"
+
+
+def test_unknown_setting_is_refused():
+    with pytest.raises(ConfigError, match="Unknown setting 'secret'"):
+        Settings(secret="A")
 
 
 @pytest.mark.rule("a-power-cut-loses-nothing")
 def test_default_durability_is_disk() -> None:
     assert Settings().durability == "disk"
-
-
-@pytest.mark.parametrize(
-    ("field", "text", "value"),
-    [
-        ("dir", "elsewhere", Path("elsewhere")),
-        ("durability", "process", "process"),
-        ("namespace", "team-a_1", "team-a_1"),
-        ("namespace", "", None),
-        ("ack_wait", "1", 1.0),
-        ("heartbeat", "0.25", 0.25),
-        ("restart_limit", "7", 7),
-        ("replicas", "3", 3),
-        ("unknown_errors", "httpx.ReadTimeout, httpx.WriteError, ", ("httpx.ReadTimeout", "httpx.WriteError")),
-        ("secrets", "", ()),
-        ("legacy_step_events", "on", True),
-        ("legacy_step_events", "0", False),
-    ],
-)
-def test_environment_is_read_by_the_type_of_the_field(field: str, text: str, value: object) -> None:
-    settings = Settings.from_environment({f"AGENTBOOK_{field.upper()}": text})
-    assert getattr(settings, field) == value
-    assert type(getattr(settings, field)) is type(value)
-    assert settings == dataclasses.replace(Settings(), **{field: value})
-
-
-def test_every_field_can_be_set_in_the_environment() -> None:
-    for field in dataclasses.fields(Settings):
-        default = field.default
-        text = ",".join(default) if isinstance(default, tuple) else str("" if default is None else default)
-        if field.name not in ("heartbeat", "model_concurrency"):  # their defaults have no text
-            assert Settings.from_environment({f"AGENTBOOK_{field.name.upper()}": text}) == Settings()
-
-
-def test_process_environment_is_the_default_source(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("AGENTBOOK_CONCURRENCY", "3")
-    assert Settings.from_environment().concurrency == 3
-
-
-@pytest.mark.parametrize("empty", ["", " \r"])
-def test_variable_that_is_empty_means_the_default(empty: str) -> None:
-    assert Settings.from_environment({f"AGENTBOOK_{name.upper()}": empty for name in Settings.__slots__}) == Settings()
-
-
-def test_unrelated_variables_are_ignored() -> None:
-    assert Settings.from_environment({"AGENTBOOK_REQUIRE": "node", "ACK_WAIT": "1"}) == Settings()
-
-
-@pytest.mark.parametrize(
-    ("variable", "text"),
-    [
-        ("AGENTBOOK_ACK_WAIT", "soon"),
-        ("AGENTBOOK_HEARTBEAT", "often"),
-        ("AGENTBOOK_RESTART_LIMIT", "2.5"),
-        ("AGENTBOOK_LEGACY_STEP_EVENTS", "maybe"),
-    ],
-)
-def test_unparsable_variable_is_reported_with_its_value(variable: str, text: str) -> None:
-    with pytest.raises(ConfigError, match=variable) as caught:
-        Settings.from_environment({variable: text})
-    assert repr(text) in str(caught.value)
-
-
-@pytest.mark.parametrize(
-    ("field", "value"),
-    [
-        ("durability", "memory"),
-        ("restart_limit", 0),
-        ("restart_limit", 1001),
-        ("replicas", 0),
-        ("replicas", 6),
-        ("ack_wait", 0),
-        ("append_deadline", -1),
-        ("retention", 0),
-        ("server_grace", 0),
-        ("max_calls", 0),
-        ("concurrency", 0),
-        ("max_queued_inputs", 0),
-        ("max_depth", 0),
-        ("max_children", 0),
-        ("loop_state_max_bytes", 0),
-        ("namespace", "a.b"),
-        ("namespace", "a b"),
-        ("namespace", ">"),
-        ("namespace", ""),
-    ],
-)
-def test_value_out_of_range_is_refused_by_name(field: str, value: object) -> None:
-    with pytest.raises(ConfigError, match=field):
-        dataclasses.replace(Settings(), **{field: value})
-
-
-@pytest.mark.parametrize("limit", [1, 1000])
-def test_limits_are_inclusive(limit: int) -> None:
-    assert Settings(restart_limit=limit).restart_limit == limit
-
-
-def test_heartbeat_defaults_to_a_third_of_ack_wait() -> None:
-    assert Settings(ack_wait=30).heartbeat_every == 10
-    assert Settings(ack_wait=30, heartbeat=2).heartbeat_every == 2
-
-
-def test_settings_are_frozen() -> None:
-    with pytest.raises(dataclasses.FrozenInstanceError):
-        Settings().ack_wait = 1  # type: ignore[misc]
 
 
 def test_url_is_read_from_a_file_unless_the_variable_is_set(monkeypatch, tmp_path):

@@ -13,8 +13,8 @@ from pydantic_ai.models.function import FunctionModel
 from support.deadlines import DEADLINE
 from support.processes import wait_until
 
-from agentbook import Agent, RetryPolicy, ScriptedModel, Settings, ToolCall, sub_agent, workflow
-from agentbook.base.errors import ConfigError, ModelError, RunHalted
+from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, sub_agent, workflow
+from agentbook.base.errors import ModelError, RunHalted
 from agentbook.durable.calls import model_concurrency
 
 
@@ -135,11 +135,3 @@ def test_pydantic_ais_own_limiter_holds_across_runs(book):
     wait_until(lambda: limiter.waiting_count == 2)
     gauge.opened.set()
     assert ([run.wait() for run in runs], gauge.seen) == (["Done."] * 3, [1, 1, 1])
-
-
-def test_the_limits_are_read_from_the_environment():
-    found = Settings.from_environment({"AGENTBOOK_MODEL_CONCURRENCY": "openai:gpt-5=8, *=16"})
-    assert found.model_concurrency == {"openai:gpt-5": 8, "*": 16}
-    for invalid in ("8", "a=0", "a=b"):
-        with pytest.raises(ConfigError):
-            Settings.from_environment({"AGENTBOOK_MODEL_CONCURRENCY": invalid})

@@ -4,7 +4,6 @@ import asyncio
 import json
 import subprocess
 import sys
-from dataclasses import replace
 from functools import partial
 from itertools import product
 
@@ -370,7 +369,7 @@ def test_a_restored_book_keeps_the_seals_of_ended_runs(tmp_path, settings, book)
     proof, key = ended.prove(), book.key()
     waiting.prove("register")
     command(settings, "server", "backup", tmp_path / "book.zip")
-    copy = replace(settings, dir=tmp_path / "copy")
+    copy = settings.replace(dir=tmp_path / "copy")
     command(copy, "server", "restore", tmp_path / "book.zip")
     with agentbook.open(settings=copy) as restored:
         assert restored.get(ended.id).check(key=key)
@@ -401,7 +400,7 @@ def test_the_command_line_proves_and_verifies_offline_with_three_exit_codes(book
     command(settings, "proof", "create", run.id, run.calls()[1].position, "-o", file)
     command(settings, "journal", "check", run.id, "--key", PUBLIC, code=1)
     book.purge(run.id)
-    verify = partial(command, replace(settings, dir=tmp_path / "none"), "proof", "verify", prelude=OFFLINE)
+    verify = partial(command, settings.replace(dir=tmp_path / "none"), "proof", "verify", prelude=OFFLINE)
     printed = verify(file, "--key", PUBLIC, "--key", key, "--arguments", "[1]", "--json")
     assert json.loads(printed)["statement"]["output"] == "clear-1"
     assert json.loads(verify(file, "--key", PUBLIC, "--json", code=1))["valid"] is False

@@ -3,7 +3,6 @@
 import os
 import subprocess
 import sys
-from dataclasses import replace
 from datetime import date
 
 import nbformat
@@ -71,7 +70,7 @@ class Echo:
 def told(book, monkeypatch, secret, run_id, model):
     """Run an agent with a secret in both its instructions and its input."""
     monkeypatch.setenv("TOKEN", secret)
-    with agentbook.open(settings=replace(book.settings, secrets=("TOKEN",))) as own:
+    with agentbook.open(settings=book.settings.replace(secrets=("TOKEN",))) as own:
         clerk = Agent("clerk", model=model, instructions=f"The token is {secret}.")
         run = own.start(clerk, f"say {secret}", run_id=run_id)
         return run.wait(DEADLINE), run.export(book.settings.dir / f"{run_id}.jsonl")

@@ -347,7 +347,7 @@ async def mailing(run, _):
         await run.step(NAME.format(customer), mail, customer)
 
 
-with agentbook.open(settings=agentbook.Settings.from_environment()) as book:
+with agentbook.open(settings=agentbook.Settings().with_environment()) as book:
     run = book.start(mailing, run_id="r")
     while True:
         try:

@@ -21,7 +21,6 @@ from support.processes import environment, python, wait_until
 from agentbook import Agent, RetryPolicy, RunWaiting, ScriptedModel, ToolCall, handler, tool, workflow
 from agentbook.agents.worker import task_routing
 from agentbook.base.errors import AgentbookError, OutcomeUnknown, Paused, RunCancelledError, SagaAborted
-from agentbook.base.settings import Settings
 from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.journal.records import Claim, Pause, Question, QuestionClosed, StepValue
 
@@ -513,7 +512,6 @@ def test_replay_waits_replays_the_code_after_every_wait(new_book, clock):
         await run.sleep("one", 60)
         await run.sleep("two", 60)
 
-    assert getattr(Settings.from_environment({"AGENTBOOK_REPLAY_WAITS": "1"}), "replay_waits", None) is True
     run = new_book(clock=clock, replay_waits=True).start(naps)
     for pauses in (1, 2):
         wait_until(lambda pauses=pauses: len(of(run, Pause)) == pauses)

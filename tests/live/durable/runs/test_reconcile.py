@@ -3,7 +3,6 @@
 import asyncio
 import shutil
 from collections import Counter
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -294,7 +293,7 @@ async def test_engine_purges_a_run_only_after_observing_the_retention(connection
     current, _ = await start(connection, a_run())
     by_a_late_clock = Final(status="cancelled", at=text(soon(-86400)))
     await storage.save(connection, finish(current.snapshot, by_a_late_clock), current.seq)
-    engine = Engine(connection, replace(connection.settings, retention=0.5), reconcile_every=0.05)
+    engine = Engine(connection, connection.settings.replace(retention=0.5), reconcile_every=0.05)
     running, earliest = asyncio.create_task(engine.run()), soon(0.5)
     await asyncio.to_thread(wait_until, lambda: engine.repair.counts["purged"])
     purged = soon(0)

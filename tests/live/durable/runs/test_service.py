@@ -351,7 +351,7 @@ async def test_engine_reports_a_failed_loop(connection):
 @pytest.fixture
 async def own_server(tmp_path, settings):
     """A server that a test may kill or stall, and a connection to it."""
-    settings = dataclasses.replace(settings, dir=tmp_path / "book", ack_wait=1)  # an extra redelivery is harmless
+    settings = settings.replace(dir=tmp_path / "book", ack_wait=1)  # an extra redelivery is harmless
     lease = embedded.acquire(settings)
     connection = await connect(lease.target, settings, provision=True)
     yield lease, connection

@@ -8,7 +8,6 @@ import shutil
 import subprocess
 import threading
 import time
-from dataclasses import replace
 from pathlib import Path
 
 from soak.faults.chaos.blows import REMOTE, ROLES, Blow, bad_days, blows
@@ -209,7 +208,7 @@ class Adversary(threading.Thread):
 
     def _open_a_copy(self, site: Site) -> None:
         """A worker on a copy of the folder finds a server of its own, and does nothing that nobody has asked for."""
-        settings, ledger = replace(site.settings, dir=self._folder / "copy"), self._folder / "copy" / "ledger"
+        settings, ledger = site.settings.replace(dir=self._folder / "copy"), self._folder / "copy" / "ledger"
         with stopped(*site.pids().values()):
             subprocess.run(["cp", "-a", site.settings.dir, settings.dir], check=True)
         ledger.touch()
@@ -249,7 +248,7 @@ class Adversary(threading.Thread):
         lasting = dice.random() < 0.7
         how = "silenced" if silently else "closed"
         self._report.say(f"partition: the routes of n{number} are {how}{'' if lasting else ', briefly'}")
-        settings = replace(self._settings, append_deadline=_RESUME_SECONDS)
+        settings = self._settings.replace(append_deadline=_RESUME_SECONDS)
         with (
             open_book(cluster.url_without(number), settings=settings, engine=False, worker=False) as majority,
             cluster.isolated(number, silently=silently),

@@ -1,0 +1,130 @@
+"""An unknown outcome reaches the operator until it is resolved, however its run has continued or ended."""
+
+import queue
+from contextlib import suppress
+
+import pytest
+from support.deadlines import DEADLINE
+
+import agentbook
+from agentbook import Agent, OperationRejected, OutcomeUnknown, ScriptedModel, ToolCall, crashlab, tool, workflow
+from agentbook.book.monitoring.diagnosis import examine_runs
+from agentbook.book.monitoring.metrics import HALTS, MetricsReader
+from agentbook.durable.runs.run_index import unfinished_runs
+
+pytestmark = pytest.mark.rule("an-unknown-outcome-stays-pending")
+
+
+@pytest.fixture
+def bank():
+    """The orders that the bank was asked to refund."""
+    return []
+
+
+def billing(bank, **options):
+    @tool(replay="unsafe", **options)
+    def refund(order: int) -> str:
+        """Pay money back."""
+        bank.append(order)
+        raise TimeoutError("The bank did not respond.")
+
+    return Agent("billing", model=ScriptedModel([ToolCall("refund", {"order": 7}), "Sorry.", "Bye."]), tools=[refund])
+
+
+async def continue_after_timeout(run, bank):
+    def refund():
+        bank.append(7)
+        raise TimeoutError("The bank did not respond.")
+
+    with suppress(OutcomeUnknown, TimeoutError):
+        await run.step("refund", refund, on_unknown="raise")
+
+
+async def lose_refund(book, bank, route):
+    @workflow("flow")
+    async def flow(run, _):
+        await (run.agent("ask", billing(bank), "Go.") if route == "sub-agent" else continue_after_timeout(run, bank))
+
+    if route == "block":
+        async with book.run("r") as block:
+            await continue_after_timeout(block, bank)
+            await block.complete(None)
+        await book.get("r")
+    elif route in ("cancel", "fail"):
+        run = book.start(billing(bank, on_unknown="halt"), "Go.", run_id="r")
+        assert [item.kind for item in run.pending(DEADLINE)] == ["halt"]
+        getattr(run, route)()
+    else:
+        what = flow if route in ("workflow", "sub-agent") else billing(bank)
+        await book.start(what, "Go.", run_id="r", conversation=route == "conversation")
+    return book.get("r")
+
+
+def alarms(book, metrics):
+    """Count the unknown outcomes in `pending`, `doctor` and the metrics."""
+    call = book.core.service.call
+    failures = [check for check in call(examine_runs, book.core.connection) if check.verdict == "fail"]
+    return len(book.pending()), len(failures), call(metrics.read)[HALTS]["unknown",]
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("route", ["agent", "conversation", "sub-agent", "workflow", "block", "cancel", "fail"])
+async def test_call_is_listed_until_it_is_resolved_and_nothing_runs_again(book, bank, route, tmp_path):
+    run = await lose_refund(book, bank, route)
+    status, inbox, metrics = run.status, queue.Queue(), MetricsReader(book.core.connection)
+    book.on_pending("pager", inbox.put)
+    assert alarms(book, metrics) == (1, 1, 1)
+    item = inbox.get(timeout=DEADLINE).item
+    assert (item.kind, item.run, item.name) == ("unknown", "r", "refund")
+    assert run.pending() == [item]
+
+    run.resolve(item.position or item.subject, did_not_happen=True)
+
+    assert alarms(book, metrics) == (0, 0, 0)
+    assert (bank, run.status, run.info.warning) == ([7], status, None)
+    assert len(book.core.service.call(unfinished_runs, book.core.connection)) == (route == "conversation")
+    assert "check whether" not in str(agentbook.load(run.export(tmp_path / "run.jsonl")).timeline)
+    with pytest.raises(OperationRejected, match="already resolved"):
+        run.resolve(item.subject, value="paid")
+
+
+@pytest.mark.parametrize("by_key", [False, True])
+def test_resolution_of_an_ended_run_settles_its_key_and_keeps_its_seal(new_book, bank, by_key):
+    book = new_book()
+    key = book.key()
+    run = book.start(billing(bank, once="refund:{order}"), "Go.")
+    run.wait()
+    assert run.check(key=key)
+    if by_key:
+        book.resolve_key("refund:7", value="paid")
+    else:
+        run.resolve("1.1", value="paid")
+    assert not book.pending()
+    assert "does not cover 1 later" in run.check(key=key).seal
+    assert run.prove("1.1")
+    assert run.check(key=key)
+    book.start(billing(bank, once="refund:{order}"), "Again.").wait()
+    assert bank == [7]
+
+
+def test_call_of_a_killed_process_is_listed_from_its_cancellation_to_its_purge(book):
+    crashlab.holder(billing([]), start="r", input="Go.", fault="after_intent:refund").wait()
+    assert not book.pending(), "a successor may still find the outcome"
+    book.get("r").cancel()
+    assert [item.kind for item in book.pending()] == ["unknown"]
+    book.purge("r")
+    assert not book.pending()
+
+
+def test_conversation_notifies_once_and_a_fork_not_at_all(book, bank):
+    inbox = queue.Queue()
+    book.on_pending("pager", inbox.put)
+    run = book.start(billing(bank), "Go.", conversation=True)
+    run.wait()
+    assert inbox.get(timeout=DEADLINE).item.run == run.id
+    run.follow_up("Thanks.")
+    run.wait()
+    run.fork(at="2.0").wait()
+    assert [item.run for item in book.pending()] == [run.id]
+    later = book.start(billing(bank), "Go.")
+    assert inbox.get(timeout=DEADLINE).item.run == later.id
