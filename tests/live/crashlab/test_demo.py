@@ -59,7 +59,9 @@ def assert_fits_one_screen(output):
     assert max(map(len, lines)) <= 80
 
 
-def test_demo_holds_its_guarantees_and_leaves_nothing_behind(tmp_path):
+def test_demo_holds_its_guarantees_and_leaves_nothing_behind(tmp_path, monkeypatch, free_tcp_port):
+    monkeypatch.setenv("AGENTBOOK_URL", f"127.0.0.1:{free_tcp_port}")  # which the demo must not try to reach
+    monkeypatch.setenv("AGENTBOOK_REPLICAS", "3")
     code, said = demo(tmp_path)
     assert code == 0, said
     assert "killed in mid-run: inside turn 2" in said
