@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TypeVar
 
@@ -48,7 +48,9 @@ class ValueTooLarge(ValueNotJournalable):
 def files(folder: str | os.PathLike[str]) -> dict[str, bytes]:
     """Read a small folder or one file, for ``book.start(…, state=files("repo"))``. The run works on a copy.
 
-    Links, permissions, empty folders, ``.git``, ``.venv``, ``node_modules`` and caches are left out.
+    Books, and hidden entries such as ``.env``, are left out, because an export would pass them on. To include one, name
+    it: ``files("repo") | files("repo/.gitignore")``. Links, permissions, empty folders, ``node_modules`` and caches are
+    left out too.
 
     Returns:
         Each file's content, by its path in the folder, or by its own name, with the prefix ``./``.
@@ -65,8 +67,12 @@ def files(folder: str | os.PathLike[str]) -> dict[str, bytes]:
     root = Path(folder)
     if not (root.is_dir() or root.is_file()):
         raise UsageError(f"{root} is not a folder or a file. Pass the one that the run should start with.")
+    return read_files(entries(root, skips_private=True) if root.is_dir() else [(FILE + root.name, root.resolve())])
+
+
+def read_files(paths: Iterable[tuple[str, Path]]) -> dict[str, bytes]:
     found: dict[str, bytes] = {}
-    for name, path in entries(root) if root.is_dir() else [(FILE + root.name, root.resolve())]:
+    for name, path in paths:
         if is_storable_file(path):
             _check_count(len(found) + 1)
             check_size(name, path.stat().st_size)
@@ -74,13 +80,26 @@ def files(folder: str | os.PathLike[str]) -> dict[str, bytes]:
     return found
 
 
-def entries(folder: Path, prefix: str = FILE) -> Iterator[tuple[str, Path]]:
+def entries(folder: Path, prefix: str = FILE, *, skips_private: bool = False) -> Iterator[tuple[str, Path]]:
     """Yield the name and the path of everything in a folder, except the folders whose entries are yielded."""
     for path in sorted(folder.iterdir()):
+        if skips_private and (path.name.startswith(".") or _is_book(path)):
+            continue
         if is_storable_folder(path) and any(path.iterdir()):
-            yield from entries(path, f"{prefix}{path.name}/")
+            yield from entries(path, f"{prefix}{path.name}/", skips_private=skips_private)
         else:
             yield prefix + path.name, path
+
+
+def _is_book(path: Path) -> bool:
+    """Recognize a book's folder by its store. With a shared server, it has only tokens and keys, hidden from git."""
+    if not is_storable_folder(path):
+        return False
+    names = {entry.name.partition("-")[0] for entry in path.iterdir()}
+    if {"identity.json", "jetstream"} <= names:
+        return True
+    ignored = path / ".gitignore"
+    return bool(names & {"token", "keys"}) and ignored.is_file() and ignored.read_bytes() == b"*\n"
 
 
 def is_storable_file(path: Path) -> bool:

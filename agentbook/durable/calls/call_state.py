@@ -112,7 +112,7 @@ class CallState(MutableMapping[str, Any]):
         with tempfile.TemporaryDirectory(prefix="agentbook-", ignore_cleanup_errors=True) as folder:
             folders.write_files(before, Path(folder))
             yield Path(folder)
-            after = folders.files(folder)
+            after = folders.read_files(folders.entries(Path(folder)))
         for name in before.keys() - after.keys():
             del self[name]
         self.update(after)

@@ -25,6 +25,7 @@ from agentbook import (
     workflow,
 )
 from agentbook.base.state.values import digest_of
+from agentbook.book.proofs.keys import create_key
 from agentbook.jetstream.client.shared_objects import SharedObjects
 
 
@@ -185,6 +186,24 @@ def test_a_purge_removes_the_values_that_no_other_run_uses(book):
     assert stored_digests(book) == of_first
     book.purge(fork.id)
     assert stored_digests(book) == set()
+
+
+def test_hidden_files_and_books_are_taken_only_by_name_and_then_survive_a_checkout(book, tmp_path):
+    repo = tmp_path / "repo"
+    for name in ("a/token", "a/.env", ".aws/credentials", ".flake8"):
+        (repo / name).parent.mkdir(parents=True, exist_ok=True)
+        (repo / name).write_text("text")
+    create_key(agentbook.Settings(dir=repo / "remote"))
+    with agentbook.open(settings=agentbook.Settings(dir=repo / "store", server_grace=0.1)):
+        state = agentbook.files(repo) | agentbook.files(repo / ".flake8")
+
+    def edit() -> str:
+        with ToolCall.state.checkout() as folder:
+            (folder / ".new").touch()
+        return "edited"
+
+    assert set(state) == {"./a/token", "./.flake8"}
+    assert set(finished(book, single(edit), state=state).state) == {*state, "./.new"}
 
 
 def test_files_are_changed_in_a_copy(book, tmp_path):
