@@ -12,6 +12,7 @@ from agentbook.base.errors import MissingExtra, UsageError
 from agentbook.base.ids import row_of, try_number
 from agentbook.book.batches.batch import BatchRow, Results, digest_of, scores_of
 from agentbook.book.batches.card import BatchCard
+from agentbook.book.batches.rows import EXPORTS_ORIGINALS
 from agentbook.views.words import joined, plural
 
 if TYPE_CHECKING:
@@ -90,16 +91,20 @@ def kind_of(value: object) -> str | None:
     return None
 
 
-def rows_of(batch: object) -> list[BatchRow]:
-    """Return the rows of a table or a report. Raises `UsageError` for any other value."""
+def rows_of(batch: Any) -> list[BatchRow]:
+    """Return the rows to export. Raises `UsageError` unless `batch` is a report, or a table with all its columns."""
     kind = kind_of(batch)
     if kind is None:
         raise UsageError(
             f"Invalid results of type {type(batch).__name__}: expected a table from book.map() or a report from "
             "book.evaluate(). For a run, use run.export()."
         )
-    read = _rows_of_report if kind == "report" else _rows_of_table
-    return [row for _, _, row in read(batch)]
+    if kind == "report":
+        return [row for _, _, row in _rows_of_report(batch)]
+    dropped = [name for name in (*_COLUMNS, "tokens", "cost", "seconds") if name not in batch.columns]
+    if dropped:
+        raise UsageError(f"Cannot export a table without the columns {', '.join(dropped)}. {EXPORTS_ORIGINALS}")
+    return [row for _, _, row in _rows_of_table(batch)]
 
 
 def compare_batches(batches: Sequence[Any]) -> BatchComparison:

@@ -32,7 +32,7 @@ _CHARACTERS = 20_000_000  # of all chats
 
 def render_page(book: Book, rows: Sequence[BatchRow], report: Report, *, is_evaluation: bool) -> bytes:
     """Return the content of the file. This blocks while it reads the rows' runs."""
-    read = partial(read_for_export, book.core.connection, rows, is_evaluation)
+    read = partial(read_for_export, book.core.connection, book.core.redactor, rows, is_evaluation)
     card = BatchCard(call_reporting(book.core.service, read, report))
     runs = [row.run for row in card.sorted_rows()[:_ROWS]]
     chats: dict[str, str] = {}

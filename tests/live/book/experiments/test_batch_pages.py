@@ -1,6 +1,8 @@
 """`book.export`: a batch or an evaluation as one page."""
 
 import re
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from bs4 import BeautifulSoup
@@ -78,3 +80,50 @@ def test_a_page_has_the_rows_of_a_filtered_table_and_replaces_only_a_page(book, 
         book.export(results, file)
     with pytest.raises(UsageError, match="Nothing to export"):
         book.export(results.assign(run="of-another-book"), tmp_path / "other.html")
+
+
+@workflow()
+async def identity(run, value):
+    if value == "bad":
+        raise ValueError("No account for ada@shop.example")
+    return value
+
+
+def test_results_that_hide_what_their_runs_hold_are_refused(book, tmp_path):
+    file = tmp_path / "rows.html"
+    results = book.map(identity, [{"name": "Ada"}, "bad"], name="rows")
+    for column in ("input", "output", "error"):
+        for mask in ("***", None, [{}, {}]):
+            with pytest.raises(UsageError, match=f"the {column} differs .* would still hold the originals"):
+                book.export(results.assign(**{column: mask}), file)
+    for column in ("input", "cost"):
+        with pytest.raises(UsageError, match=f"columns {column}.* would still hold the originals"):
+            book.export(results.drop(columns=column), file)
+
+    dataset = Dataset(name="cases", cases=[Case(inputs="Ada"), Case(inputs="bad")])
+    with pytest.warns(match="The averages omit"):
+        report = book.evaluate(identity, dataset, name="cases")
+    book.export(report, tmp_path / "whole.html")
+    report.cases[0].output = "***"
+    with pytest.raises(UsageError, match="the output differs"):
+        book.export(report, file)
+    assert not file.exists()
+
+
+@dataclass
+class Order:
+    tags: set[str]
+
+
+@pytest.mark.parametrize(
+    "inputs",
+    [
+        [2**60 + 1, 0.5, float("nan"), None],
+        [datetime(2025, 1, 1, tzinfo=UTC), None],
+        [timedelta(1), None],
+        [Order({"a", "b"}), {"a": (b"1", float("nan"))}, "bad", "long " * 100_000],
+    ],
+)
+def test_a_sorted_table_with_another_column_is_exported_whatever_pandas_has_converted(book, tmp_path, inputs):
+    results = book.map(identity, inputs, name="rows").sort_values("run").assign(note="checked")
+    assert len(page_of(book.export(results, tmp_path / "rows.html")).select(".ab-below")) == len(inputs)
