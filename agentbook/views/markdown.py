@@ -7,6 +7,8 @@ styles for the whole page.
 from __future__ import annotations
 
 import re
+import unicodedata
+from collections import Counter
 from collections.abc import Iterator
 from functools import lru_cache
 from html import escape, unescape
@@ -29,12 +31,19 @@ _ADDRESS = re.compile("https?://|mailto:", re.IGNORECASE)
 _SITE = re.compile("https?:/+(?P<user>[^/?#]*@)?(?P<host>[^/?#]*)|mailto:(?P<mailbox>[^?]*)", re.IGNORECASE)
 
 _DISPLAYED = re.compile(r"\$\$([^$]{1,1000})\$\$|\\\[((?:(?!\\\[).){1,1000}?)\\\]", re.DOTALL)
+# Thai, Chinese, Japanese and Korean put no space between a word and a formula.
+_UNSPACED = r"[\u0e01-\u0e4f\u3001-\u9fff\uac00-\ud7af\uff01-\uff0f\uff1a-\uff1f]"
 # As in Pandoc, dollars must touch their formula, and no digit may follow. So "$5 and $6" are prices.
-_INLINE = re.compile(r"(?<!\w)\$(?![\s,.)])([^$`\n]{1,300})(?<![\s(*/-])\$(?!\w)|\\\((.{1,300}?)\\\)")
+_OPENING = rf"(?:(?<!\w)\$|(?<={_UNSPACED})\$(?!{_UNSPACED}))(?![\s,.)])"
+_CLOSING = rf"(?<![\s(*/-])(?:\$(?!\w)|(?<!{_UNSPACED})\$(?={_UNSPACED}))"
+_INLINE = re.compile(_OPENING + r"([^$`\n]{1,300})" + _CLOSING + r"|\\\((.{1,300}?)\\\)")
 _DEFINITION = re.compile(r"\\(def|newcommand|newenvironment|DeclareMathOperator)")  # macros can expand exponentially
 _COMMENT = re.compile(r"(?<!\\)(\\\\)*%")  # it would hide the rest of its line
+_MISREAD = re.compile(r"\\tag|\\\\\[|&#|&\w+;")  # a label, a row's height or an entity would become a factor
+_COMMAND = re.compile(r"\\(begin|end)\s*\{\w+\*?\}(\s*\{[lcr ]+\})?|\\[a-zA-Z]+|\\.")
 _MATH_TAGS = re.compile("m(frac|i|n|o|over|root|sqrt|sub|subsup|sup|table|td|text|tr|under|underover)")
 _MATH_ATTRIBUTES = ("accent", "linethickness", "stretchy")
+_OPERANDS = {"mfrac": 2, "mroot": 2, "msub": 2, "msup": 2, "mover": 2, "munder": 2, "msubsup": 3, "munderover": 3}
 
 _LITERAL = re.compile(r"_+|(?<=[\w)/])\*+(?=[\w(/])", re.ASCII)  # as in __init__.py, a*b*c and src/**/a
 _CLEAR_MARKS = ("**", "`", "```", "##", "###")
@@ -75,21 +84,41 @@ def _formula(tex: str, display: str) -> str:
     from latex2mathml.converter import convert_to_element  # lazy: it reads its table of symbols
 
     source = f"<code>{escape(tex)}</code>"
-    if _DEFINITION.search(tex) or _COMMENT.search(tex):
+    if _DEFINITION.search(tex) or _COMMENT.search(tex) or _MISREAD.search(tex):
         return source
     try:
-        typeset = _mathml(convert_to_element(tex.replace("{aligned}", "{align*}"), display=display)[0])
+        formula = convert_to_element(tex.replace("{aligned}", "{align*}"), display=display)[0]
+        typeset = _mathml(formula)
     except Exception:  # noqa: BLE001 - the library's errors have no common base
+        return source
+    omitted = _symbols(_COMMAND.sub("", tex)) - _symbols(unescape("".join(formula.itertext())))
+    if omitted or not all(map(_keeps_meaning, formula.iter())):
         return source
     # Where a sanitizer removes MathML's tags, the annotation shows what the remaining symbols mean.
     annotation = f"<annotation> ({escape(tex)})</annotation>"
     return f'<math display="{display}"><semantics>{typeset}{annotation}</semantics></math>'
 
 
+def _symbols(text: str) -> Counter[str]:
+    return Counter(filter(str.isalnum, unicodedata.normalize("NFKD", text)))
+
+
+def _keeps_meaning(element: Element) -> bool:
+    """Return whether `_mathml` can show an element as TeX does. It cannot hide, strike out or overlay anything."""
+    if "\\" in (element.text or ""):  # a command that the library does not know
+        return False
+    if element.get("linebreak") or element.get("mathvariant") in ("double-struck", "fraktur", "script"):
+        return False
+    if element.tag in _OPERANDS:  # with another number of them, a browser puts all on one line
+        return len(element) == _OPERANDS[element.tag]
+    is_frame = element.get("notation") == "box" or element.get("width", "").startswith("+")
+    return is_frame or element.tag in ("mrow", "mspace", "mstyle") or bool(_MATH_TAGS.fullmatch(element.tag))
+
+
 def _mathml(element: Element) -> str:
     """Serialize a formula. The library's own serializer escapes no text, and keeps links and styles."""
     if element.tag == "mspace":
-        return "<mtext>&nbsp;</mtext>"
+        return "<mrow></mrow>" if element.get("width", "").startswith("negative") else "<mtext>&nbsp;</mtext>"
     tag = element.tag if _MATH_TAGS.fullmatch(element.tag) else "mrow"
     attributes = "".join(f' {name}="{escape(value)}"' for name, value in element.items() if name in _MATH_ATTRIBUTES)
     content = escape(unescape(element.text or "")) + "".join(map(_mathml, element))

@@ -410,9 +410,48 @@ def test_formulas_are_typeset(text: str) -> None:
     assert "<msup><mi>x</mi><mn>2</mn></msup>" in markdown.render(text)
 
 
-@pytest.mark.parametrize("text", ["$5 and $6", "$5-$6", "**$5** or **$.50**", "5$ or 6$", "`$x$`", "$HOME/$USER"])
+@pytest.mark.parametrize(
+    "text", ["$5 and $6", "$5-$6", "**$5** or **$.50**", "5$ or 6$", "`$x$`", "$HOME/$USER", "从$5到$6", "用$甲和$乙"]
+)
 def test_prices_and_code_are_not_formulas(text: str) -> None:
     assert markdown.render(text).count("$") == 2
+
+
+@pytest.mark.parametrize("text", ["面积是$x^2$平方米", "面積は$x^2$です", "$x^2$입니다", "单位是$。面积是$x^2$。"])
+def test_a_formula_needs_no_spaces_in_a_script_without_them(text: str) -> None:
+    assert "<annotation> (x^2)</annotation>" in markdown.render(text)
+
+
+@pytest.mark.parametrize(
+    "tex",
+    [
+        r"1\phantom{00}",
+        r"\cancel{5}0",
+        r"1\llap{0}",
+        r"1\\000",
+        r"1\hspace{000}",
+        r"\mathchoice{1}{2}{3}{4}",
+        r"\cancelto{0}{5}",
+        r"\binom{4}{2}^2",
+        r"\mathbb{1}",
+        r"5\tag{2}",
+    ],
+)
+def test_a_formula_that_would_read_differently_is_shown_as_tex(tex: str) -> None:
+    assert markdown.render(f"${tex}$") == f"<p><code>{tex}</code></p>\n"
+
+
+@pytest.mark.parametrize(
+    "tex",
+    [
+        r"\boxed{\frac{-b \pm \sqrt[3]{b^2}}{2a}} \approx 10,\!000\% \text{ é}",
+        r"\sum_{i=1}^n \left(\hat{y}_i\right)^2 \xrightarrow{f} \mathbb{R} \setminus \{0\}",
+        r"\begin{aligned} a &= \binom{n}{k} \\b &\neq \operatorname{Var}(\mathbf{x}) \end{aligned}",
+        r"\begin{array}{cc} 1 & 2 \end{array}",
+    ],
+)
+def test_ordinary_formulas_are_not_shown_as_tex(tex: str) -> None:
+    assert "<math" in markdown.render(f"${tex}$")
 
 
 def test_a_formula_hides_nothing_in_a_comment() -> None:
