@@ -10,10 +10,12 @@ import functools
 import gc
 import os
 import select
+import shlex
 import signal
 import stat
 import subprocess
 import sys
+import sysconfig
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
@@ -287,6 +289,34 @@ def interpreter(environment: Mapping[str, str]) -> tuple[str, dict[str, str]]:
     if sys.platform == "win32" and real != sys.executable:
         return real, {**environment, "__PYVENV_LAUNCHER__": sys.executable}
     return sys.executable, dict(environment)
+
+
+def activate_environment(folder: Path) -> None:
+    """Make ``python`` and ``pip`` mean this interpreter in the commands that this process starts.
+
+    `folder` gets a script for each such command that no virtual environment supplies, such as ``python3`` on Windows
+    and ``pip`` after ``uv venv``. Otherwise the shell would find that of another Python.
+    """
+    scripts = sysconfig.get_path("scripts")
+    is_virtual = sys.prefix != sys.base_prefix
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for name, arguments in {"python": "", "python3": "", "pip": "-Pm pip", "pip3": "-Pm pip"}.items():
+        if is_virtual and Path(scripts, name + EXE).exists():
+            continue
+        if sys.platform == "win32":
+            (folder / f"{name}.bat").write_bytes(f'@"{sys.executable}" {arguments} %*\n'.encode("oem", "replace"))
+        else:
+            (folder / name).write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} {arguments} "$@"\n', "utf-8")
+            (folder / name).chmod(0o700)
+    os.environ["PATH"] = os.pathsep.join([str(folder), scripts, *os.get_exec_path()])
+    if is_virtual:
+        os.environ["VIRTUAL_ENV"] = sys.prefix  # `uv pip install` reads it
+
+
+def run_in_shell(command: str) -> int:
+    """Run a command line in the user's shell, and return its exit status."""
+    shell = None if sys.platform == "win32" else os.environ.get("SHELL")
+    return subprocess.call(command, shell=True, executable=shell)  # noqa: S602 - the caller vouches for the command
 
 
 def detach() -> None:

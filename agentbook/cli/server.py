@@ -16,6 +16,7 @@ import agentbook
 from agentbook.base import system
 from agentbook.base.errors import ConfigError, MissingExtra, ServerError, UsageError
 from agentbook.base.file_writing import FileKind, user_file
+from agentbook.base.ids import text_token
 from agentbook.base.settings import Settings
 from agentbook.book.monitoring.diagnosis import count_runs, examine_runs
 from agentbook.cli.backups import existing_book
@@ -190,7 +191,12 @@ def lab(
     """
     if find_spec("jupyterlab") is None:
         raise MissingExtra("agentbook lab", "lab")
+    from jupyter_core.paths import jupyter_runtime_dir
+
     place = prepared(folder)
+    runtime = Path(jupyter_runtime_dir())
+    runtime.mkdir(mode=0o700, parents=True, exist_ok=True)
+    system.activate_environment(runtime / f"agentbook-{text_token(sys.executable)}")
     say(f"JupyterLab on {place}; stop it with Ctrl-C")
     command = [sys.executable, "-m", "jupyterlab", f"--ServerApp.root_dir={place}", "--ServerApp.ip=127.0.0.1"]
     if (place / _INDEX).exists():

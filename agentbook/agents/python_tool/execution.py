@@ -107,7 +107,8 @@ class _Call:
         self._scope = scope
         self._code = code
         self._seconds = seconds
-        self._environment = {name: os.environ[name] for name in env if name in os.environ}
+        # The kernel has inherited PATH, and has put its own Python first.
+        self._environment = {name: os.environ[name] for name in env if name in os.environ and name != "PATH"}
         self._agent = scope.writer.place.run.partition("~")[2]
         self._before = Manifest()
         stored = scope.values.get(folders.KERNEL)

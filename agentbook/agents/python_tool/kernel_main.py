@@ -14,6 +14,7 @@ import io
 import logging
 import os
 import pickle
+import site
 import sys
 import tempfile
 import traceback
@@ -27,6 +28,7 @@ from typing import IO, Any, NoReturn
 from agentbook.agents.python_tool import displays, pickling
 from agentbook.agents.python_tool.messages import ClassWanted, CodeRequest, Manifest, Phase, Ready, Reply, receive, send
 from agentbook.agents.python_tool.shell import RunFiles, Shell
+from agentbook.base import system
 from agentbook.base.codec import class_names
 from agentbook.base.codec.scalars import escape_surrogates
 from agentbook.base.errors import AgentbookError, ValueNotJournalable
@@ -346,6 +348,9 @@ def main(folder: str) -> NoReturn:
         for name in ("TMPDIR", "TEMP", "TMP"):
             os.environ[name] = folder
         tempfile.tempdir = folder
+        system.activate_environment(Path(folder, "commands"))
+        if site.ENABLE_USER_SITE and site.getusersitepackages() not in sys.path:
+            sys.path.append(site.getusersitepackages())  # pip may create it
         _set_up_libraries()
         kernel = Kernel(requests, replies, Path(folder))
         class_names.loaders.append(kernel.load_class)

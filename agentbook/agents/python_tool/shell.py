@@ -22,6 +22,7 @@ from traitlets.config import Config
 
 from agentbook.agents.python_tool import displays, pickling
 from agentbook.agents.python_tool.pickling import CODE, EARLIER_CODE
+from agentbook.base.system import run_in_shell
 
 _CELL = "<code-"
 _MOST_FRAMES = 8
@@ -139,7 +140,13 @@ class Shell(InteractiveShell):
     def enable_matplotlib(self, gui: object = None) -> Any:
         return None, displays.BACKEND
 
-    system = InteractiveShell.system_raw  # pyright: ignore[reportAssignmentType]
+    def system(self, cmd: str) -> None:
+        """Run a ``!`` command. As in a notebook, the cell continues after a failure."""
+        status = run_in_shell(self.var_expand(cmd, depth=1))
+        self.user_ns["_exit_code"] = status
+        PathFinder.invalidate_caches()  # the command may have installed a package
+        if status:
+            print(f"The command exited with status {status}.")  # noqa: T201
 
 
 class RunFiles:

@@ -6,6 +6,7 @@ import json
 import os
 import pickle
 import signal
+import sys
 from pathlib import Path
 
 import psutil
@@ -478,7 +479,7 @@ def test_a_copy_of_the_tool_keeps_its_variables_which_are_not_part_of_its_code()
     assert declared.code == python_tool(timeout=5).code != python_tool(timeout=5, env=["URL"]).code
     with pytest.raises(ConfigError, match=r"write python_tool\(\{'name': …\}\)"):
         python_tool(name="Ada")
-    with pytest.raises(ConfigError, match="env= takes a list of the names"):
+    with pytest.raises(ConfigError, match="For a variable named env"):
         python_tool(env={"TOKEN": "a"})
 
 
@@ -491,3 +492,13 @@ fonts.warning("Font not found.")
 del fonts, logging
 """
     assert results(new_book().start(coder(code), "go")) == ["Font not found."]
+
+
+@pytest.mark.parametrize("env", [[], ["PATH"]])
+def test_shell_commands_use_the_kernels_python_and_report_a_failure(new_book, monkeypatch, env):
+    book = new_book()
+    monkeypatch.setenv("PATH", os.defpath)
+    agent = coder('!python3 -c "import sys; print(sys.prefix)"', "def end(n):\n    !exit {n}\nend(3)", env=env)
+    prefix, failed = results(book.start(agent, "go"))
+    assert prefix.strip() == sys.prefix
+    assert failed.startswith("The command exited with status 3.")
