@@ -8,6 +8,8 @@ import os
 import re
 import time
 import uuid
+from collections.abc import Iterable, Mapping
+from typing import cast
 
 from agentbook.base.errors import ConfigError, FormatVersion
 
@@ -67,6 +69,20 @@ def other_format(what: str, found: object, writer: object = None, *, readable: i
         f"{what} has {stored}, but agentbook {this_version()} reads only version {readable}. {advice} "
         "Nothing was changed."
     )
+
+
+def listed_names(option: str, value: object, *, accepts_one: bool = False) -> tuple[str, ...]:
+    """Return the strings that an option lists, or raise `ConfigError`. It names only types: a value may be a secret."""
+    if accepts_one and isinstance(value, str):
+        return (value,)
+    kind = type(value).__name__
+    if isinstance(value, str | bytes | Mapping) or not isinstance(value, Iterable):
+        raise ConfigError(f"Invalid {option}= of type {kind}: expected a list of strings, as in {option}=['…'].")
+    names = tuple(cast("Iterable[object]", value))
+    for name in names:
+        if not isinstance(name, str):
+            raise ConfigError(f"Invalid {option}=: each name must be a string, but one has type {type(name).__name__}.")
+    return cast("tuple[str, ...]", names)
 
 
 def check_run_id(run: object) -> str:

@@ -21,6 +21,7 @@ from agentbook.agents.authoring import BaseAgent, Runnable
 from agentbook.agents.authoring.agents import SubAgent
 from agentbook.base.errors import AgentbookError, ConfigError, UsageError
 from agentbook.base.failpoints import Reached
+from agentbook.base.ids import listed_names
 from agentbook.base.wrappers import ForeignAgent
 from agentbook.book import Book, Run
 from agentbook.book.commands import operations
@@ -116,9 +117,9 @@ def explore(
     """
     what = check_startable(what)
     _ = what.code  # fingerprint it here, where cell sources are available
-    allowed = live if isinstance(live, bool) else frozenset(_names(live))
+    allowed = live if isinstance(live, bool) else frozenset(listed_names("live", live, accepts_one=True))
     job = Job(what, input, InitialState.of(what, state), dict(stand_ins or {}), allowed, current_answering().set_up)
-    both = [name for name in job.stand_ins if job.allows(name)]
+    both = [name for name in listed_names("stand_ins", job.stand_ins.keys()) if job.allows(name)]
     if both:
         raise ConfigError(f"{both[0]} has a stand-in and is also live. List in live= only what may run for real.")
     tools = {name for name, _ in _tools(what)}
@@ -126,7 +127,7 @@ def explore(
     refused = [name for name in effects if name not in job.stand_ins and not job.allows(name)]
     if refused:
         raise _refusal(refused, [name for name in job.stand_ins if name.partition(".")[0] not in tools])
-    wanted = list(map(parse_fault, _names(at)))
+    wanted = list(map(parse_fault, listed_names("at", at, accepts_one=True)))
     result = Exploration(what.name)
     serialized = pickled(job, what.name)
     settings = where(None, None)[0].replace(ack_wait=_ACK_WAIT_SECONDS, heartbeat=None)
@@ -144,10 +145,6 @@ def explore(
             _check_counts_known_names(result, job, tools)
         update(len(result.trials))
     return result
-
-
-def _names(names: Iterable[str]) -> list[str]:
-    return [names] if isinstance(names, str) else list(names)
 
 
 def _tools(what: Runnable) -> Iterable[tuple[str, bool]]:

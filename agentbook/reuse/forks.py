@@ -12,11 +12,9 @@ from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from typing import Any
 
-from pydantic import TypeAdapter, ValidationError
-
 from agentbook.base import codec
 from agentbook.base.errors import ConfigError, UsageError
-from agentbook.base.ids import root_of, text_token
+from agentbook.base.ids import listed_names, root_of, text_token
 from agentbook.durable.calls.gate import (
     AskApproval,
     Decision,
@@ -48,9 +46,6 @@ FOR_REAL = "This run is a fork, but the call would run for real."
 _UNKNOWN_OPERATION = (
     "The agent's library makes it, and it may have effects. To allow it each time, pass live=[{name!r}]."
 )
-
-
-_LIVE_AND_PRETEND = TypeAdapter(tuple[set[str], dict[str, Any]], config={"defer_build": codec.DEFER_BUILD})
 
 
 NO_VALUE: Any = object()
@@ -128,15 +123,11 @@ def instructions_in(fork: Fork | None, run: str, declared: str) -> str:
 
 def fork_of_nothing(redactor: Redactor, live: Any = (), pretend: Any = None) -> Fork:
     """Return the settings of a run that has no original, and whose effects are held as those of any fork."""
-    live_names = [live] if isinstance(live, str) else live
-    try:
-        names, pretended = _LIVE_AND_PRETEND.validate_python((live_names, pretend or {}))
-    except ValidationError:
-        raise ConfigError(
-            f"Invalid live={live!r:.80} or pretend={pretend!r:.80}: expected the names of tools and steps, as in "
-            'live=["search"] and pretend={"refund": "Refunded."}.'
-        ) from None
-    values = {name: redactor.value(codec.encode(value, "pretend")) for name, value in pretended.items()}
+    names = set(listed_names("live", live, accepts_one=True))
+    if pretend and not hasattr(pretend, "keys"):
+        raise ConfigError(f"Invalid pretend={pretend!r:.80}: expected results by name, as in {{'refund': 'Done.'}}.")
+    pretended = listed_names("pretend", list(pretend or ()))
+    values = {name: redactor.value(codec.encode(pretend[name], "pretend")) for name in pretended}
     both = values.keys() & names
     if both:
         raise ConfigError(f"{', '.join(sorted(both))} is named in both live and pretend. Remove it from one of them.")

@@ -18,6 +18,7 @@ from agentbook.agents.authoring.tools import Signature
 from agentbook.base import codec
 from agentbook.base.codec.schemas import validation_error
 from agentbook.base.errors import ConfigError, InvalidInput, MissingExtra, NotStarted, OutcomeUnknown, ToolError
+from agentbook.base.ids import listed_names
 from agentbook.durable.calls.call_policy import TOOL, CallPolicy, refusing_other_options
 from agentbook.durable.calls.effect_naming import Once, typed_by_schema
 from agentbook.durable.calls.tool_call_types import ToolCall
@@ -191,8 +192,13 @@ def mcp_tools(
     if not isinstance(cast("object", once), Mapping | None):
         raise ConfigError(f"Invalid once={once!r:.80}: expected keys by tool name, as in {{'pay': 'pay:{{order}}'}}.")
     keys = once or {}
-    if isinstance(cache, str) or not isinstance(cast("object", cache), bool | Collection):
-        raise ConfigError(f"Invalid cache={cache!r:.80}: expected True, False or tool names, as in ['search'].")
+    if not isinstance(cast("object", replay), str | Mapping | None):
+        raise ConfigError(f"Invalid replay={replay!r:.80}: expected 'safe', 'unsafe', or a dict of these by tool name.")
+    by_name: Mapping[str, Replay] = replay if isinstance(replay, Mapping) else {}
+    only = None if only is None else listed_names("only", only)
+    need_approval = () if isinstance(approve, bool) else listed_names("approve", approve)
+    cached = () if isinstance(cache, bool) else listed_names("cache", cache)
+    configured = listed_names("replay", by_name.keys()) + listed_names("once", keys.keys())
 
     command: tuple[str, ...] = ()
     url = ""
@@ -218,10 +224,7 @@ def mcp_tools(
         raise ConfigError(str(error)) from error
 
     names = {listed.name for listed in found}
-    by_name: Mapping[str, Replay] = replay if isinstance(replay, Mapping) else {}
-    need_approval: set[str] = set() if isinstance(approve, bool) else set(approve)
-    cached: set[str] = set() if isinstance(cache, bool) else set(cache)
-    unknown = sorted({*(only or ()), *by_name, *need_approval, *cached, *keys} - names)
+    unknown = sorted({*(only or ()), *need_approval, *cached, *configured} - names)
     if unknown:
         raise ConfigError(
             f"Unknown tool {', '.join(unknown)}: {where.name} has {', '.join(sorted(names)) or 'no tools'}."

@@ -6,11 +6,12 @@ import inspect
 import keyword
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from importlib.util import find_spec
-from typing import Any, cast
+from typing import Any
 
 from agentbook.agents.authoring.reloading import note_variables
 from agentbook.agents.authoring.tools import Tool, tool
 from agentbook.base.errors import ConfigError, MissingExtra
+from agentbook.base.ids import listed_names
 from agentbook.base.state import folders
 from agentbook.base.state.values import Pickler, StoredValue, outline
 from agentbook.durable.calls.call_policy import OPTIONS, TOOL, Approve, CallPolicy
@@ -86,13 +87,14 @@ def python_tool(
 
 
 def _checked_env(env: object) -> tuple[str, ...]:
-    names = tuple(cast("Sequence[object]", env)) if isinstance(env, list | tuple) else (None,)
-    if not all(isinstance(name, str) and name and "=" not in name for name in names):
-        raise ConfigError(
-            "python_tool: env= takes a list of the names of environment variables, such as env=['DATABASE_URL']. For "
-            "a variable named env, write python_tool({'env': …})."
-        )
-    return cast("tuple[str, ...]", names)
+    advice = "For a variable named env, write python_tool({'env': …})."
+    try:
+        names = listed_names("env", env)
+    except ConfigError as error:
+        raise ConfigError(f"{error} {advice}") from None
+    if not all(name and "=" not in name for name in names):
+        raise ConfigError(f"Invalid env=: expected only the names of environment variables. {advice}")
+    return names
 
 
 def _check_mapping(values: object) -> None:

@@ -19,7 +19,7 @@ from agentbook.agents.authoring import Handler, Runnable
 from agentbook.base import codec
 from agentbook.base.codec.exceptions import error_from_stored
 from agentbook.base.errors import ConfigError, NotRecorded, OutcomeUnknown, ToolError
-from agentbook.base.ids import root_of
+from agentbook.base.ids import listed_names, root_of
 from agentbook.book import LoadedRun
 from agentbook.book.recordings import environment
 from agentbook.book.recordings.exchanges import AnyExchange, Exchange, Json, RecordingFile, read
@@ -92,9 +92,7 @@ def select_recording(
         set_answering(mode)
         return Models(mode.description)
     file = Path(path)
-    if isinstance(tools, str):
-        tools = [tools]
-    names = frozenset(tools)
+    names = frozenset(listed_names("tools", tools, accepts_one=True))
     if recorded or forced:
         mode = _recorded(file, names, _how_to_record(file, recorded=recorded, forced=bool(forced), in_magic=in_magic))
         environment.fill()

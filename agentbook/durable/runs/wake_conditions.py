@@ -13,6 +13,7 @@ from datetime import datetime, timedelta
 
 from agentbook.base.clock import LONGEST_WAIT
 from agentbook.base.errors import ConfigError
+from agentbook.base.ids import listed_names
 from agentbook.durable.journal.records import timestamp
 from agentbook.durable.runs.events import RunMessage
 from agentbook.durable.runs.limits import LONGEST_SECONDS
@@ -159,7 +160,7 @@ def modes_of(until_input: bool | str | Collection[str]) -> list[str] | None:
     """Return the modes that end a wait for input, or None for no such wait. Raises `ConfigError` for a bad mode."""
     if isinstance(until_input, bool):
         return list(MODES) if until_input else None
-    modes = [until_input] if isinstance(until_input, str) else list(until_input)
+    modes = list(listed_names("until_input", until_input, accepts_one=True))
     unknown = [mode for mode in modes if mode not in MODES]
     if unknown or not modes:
         raise ConfigError(f"Invalid until_input {until_input!r}: expected True, or one or more of {', '.join(MODES)}.")
