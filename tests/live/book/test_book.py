@@ -17,6 +17,7 @@ import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook.base.errors import ConfigError, OperationRejected, RunNotFound, UsageError, ValueNotJournalable
 from agentbook.book import Run
+from agentbook.crashlab.processes import another_empty_book, discard_empty_book, empty_book, where
 
 HELLO = "Hello."
 
@@ -461,3 +462,19 @@ def test_a_non_string_label_is_rejected(book, labels):
     with pytest.raises(ConfigError, match="labels"):
         book.start(Agent("quick", model=ScriptedModel(["done"])), "hi", labels=labels)
     assert book.runs() == []
+
+
+@pytest.mark.rule("settings-have-one-order")
+def test_environments_server_is_used_with_any_setting_but_never_by_fixtures_or_scratch_books(
+    own_server, monkeypatch, request
+):
+    monkeypatch.setenv("AGENTBOOK_URL", own_server.target.url)
+    monkeypatch.setenv("AGENTBOOK_NAMESPACE", "shop")
+    with agentbook.open(durability="process", settings=agentbook.Settings(max_calls=9)) as company:
+        assert (company.core.target.url, company.settings.namespace) == (own_server.target.url, "shop")
+    own_server.kill()
+    monkeypatch.setenv("AGENTBOOK_REPLICAS", "3")
+    request.addfinalizer(discard_empty_book)
+    for book in (request.getfixturevalue("book"), empty_book(), another_empty_book()):
+        assert book.core.embedded
+    assert where(None, None)[1] is None, "a holder joins the open book"

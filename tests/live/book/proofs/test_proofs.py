@@ -32,6 +32,7 @@ from agentbook import (
 )
 from agentbook.book.proofs import keys, seals, statements
 from agentbook.book.proofs.tlog import InclusionProof
+from agentbook.durable.journal.records import Resolution
 from agentbook.durable.runs import storage
 from agentbook.jetstream.client.streams import JOURNAL
 from agentbook.jetstream.server import embedded
@@ -289,6 +290,11 @@ def seal_violations(run):
     return [violation for violation in run.check().violations if violation.rule == seals.RULE]
 
 
+def resolve_a_known_call(records):
+    envelope = {name: json.loads(records[-1])[name] for name in ("run", "step", "iteration", "attempt", "at")}
+    records.append(Resolution(of=1, outcome="did_not_happen", by="eve").encode_with(envelope | {"claim": "x", "n": 0}))
+
+
 def edit(records):
     records[4] = records[4].replace(b"clear-1", b"match-1")
 
@@ -300,6 +306,7 @@ def edit(records):
         (edit, "edited", 4),
         (lambda records: records.insert(3, records[2].replace(b"step-0", b"step-9")), "inserted", 3),
         (lambda records: records.append(records[2]), "inserted", -1),
+        (resolve_a_known_call, "inserted", -1),
         (lambda records: records.insert(1, records.pop(4)), "moved", 1),
         (lambda records: records.pop(3), "removed", 3),
         (lambda records: records.pop(), "removed", -1),

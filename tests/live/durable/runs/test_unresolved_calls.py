@@ -10,6 +10,7 @@ import agentbook
 from agentbook import Agent, OperationRejected, OutcomeUnknown, ScriptedModel, ToolCall, crashlab, tool, workflow
 from agentbook.book.monitoring.diagnosis import examine_runs
 from agentbook.book.monitoring.metrics import HALTS, MetricsReader
+from agentbook.book.proofs import keys
 from agentbook.durable.runs.run_index import unfinished_runs
 
 pytestmark = pytest.mark.rule("an-unknown-outcome-stays-pending")
@@ -89,7 +90,8 @@ async def test_call_is_listed_until_it_is_resolved_and_nothing_runs_again(book, 
 
 
 @pytest.mark.parametrize("by_key", [False, True])
-def test_resolution_of_an_ended_run_settles_its_key_and_keeps_its_seal(new_book, bank, by_key):
+def test_resolution_of_an_ended_run_settles_its_key_and_keeps_its_seal(new_book, bank, by_key, monkeypatch):
+    monkeypatch.setenv(keys.VARIABLE, keys.PrivateKey("shop", bytes(32)).encode())
     book = new_book()
     key = book.key()
     run = book.start(billing(bank, once="refund:{order}"), "Go.")
