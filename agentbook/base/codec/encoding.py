@@ -10,9 +10,10 @@ import inspect
 import math
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, MappingView
+from contextvars import ContextVar
 from decimal import Decimal
 from types import MappingProxyType, SimpleNamespace
-from typing import Any, cast, get_args, get_origin
+from typing import Any, Protocol, cast, get_args, get_origin
 
 from pydantic import ConfigDict, JsonValue, PydanticUserError, TypeAdapter, ValidationError
 
@@ -47,6 +48,16 @@ _FACTORIES: dict[str, Callable[[], object]] = {
     for cls in cast("list[type]", [bool, int, float, str, list, dict, tuple, set, frozenset, Counter, deque, Decimal])
 }
 """The supported values of a defaultdict's `default_factory`."""
+
+
+class ErrorTable(Protocol):
+    """Numbers the exceptions inside an exception while exceptions.py converts it. No other value can hold one."""
+
+    def index_of(self, error: BaseException) -> int: ...
+    def error_at(self, index: int) -> BaseException: ...
+
+
+error_table: ContextVar[ErrorTable | None] = ContextVar("error_table", default=None)
 
 
 class Encoded:
@@ -179,6 +190,9 @@ class _Encoder:
                 return {TAG: kind.__name__, "items": sorted((part(item, "{…}") for item in value), key=canonical)}
         elif kind in COLLECTIONS:
             return {TAG: kind.__name__, **_collection(value, part)}
+        errors = error_table.get()
+        if errors is not None and isinstance(value, BaseException):
+            return {TAG: "nested_error", "index": errors.index_of(value)}
         stored = (
             objects.to_stored(value, part)
             or scalars.library_time_to_stored(value)
@@ -366,6 +380,11 @@ def _range(stored: Any, _: Reader) -> range:
     return numbers
 
 
+def _nested_error(stored: Any, _: Reader) -> BaseException | None:
+    errors = error_table.get()  # there is none when a fork only checks the values in a stored exception
+    return None if errors is None else errors.error_at(stored["index"])
+
+
 def _scalar_reader(read: Callable[[Any], object]) -> Callable[[Any, Reader], object]:
     return lambda stored, _: read(stored)
 
@@ -373,6 +392,7 @@ def _scalar_reader(read: Callable[[Any], object]) -> Callable[[Any, Reader], obj
 _READERS: dict[str, Callable[[Any, Reader], object]] = {
     "tuple": lambda stored, read: tuple(_items(stored, read)),
     "range": _range,
+    "nested_error": _nested_error,
     "set": lambda stored, read: set(_items(stored, read)),
     "frozenset": lambda stored, read: frozenset(_items(stored, read)),
     "dict": lambda stored, read: {read(key): read(item) for key, item in stored["items"]},

@@ -9,26 +9,26 @@ from __future__ import annotations
 
 import inspect
 import json
-from collections.abc import Iterator, Mapping
+import sys
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import Any, NoReturn, cast, get_args
+from typing import Any, NoReturn, Self, cast, get_args
 
 from pydantic import JsonValue, ValidationError
 from pydantic_core import PydanticCustomError
 from pydantic_core.core_schema import ErrorType
 
 from agentbook.base.codec.class_names import find_class, known_class
-from agentbook.base.codec.encoding import decode, encode
-from agentbook.base.codec.scalars import Fields
-from agentbook.base.credentials import names_credential
+from agentbook.base.codec.encoding import decode, encode, error_table
+from agentbook.base.codec.scalars import TAG, Fields, Unstorable
+from agentbook.base.codec.untrusted_files import MOST_EXPANSION
+from agentbook.base.credentials import CredentialFinder, names_credential
 from agentbook.base.errors import JournalError, ValueNotJournalable
 from agentbook.base.notices import redacted
 
-_MAX_CAUSES = 8
-
-
+_MAX_NESTING = 8
 _MAX_BODY_CHARS = 16_000
 
 
@@ -132,8 +132,95 @@ def http_status(holder: object) -> int | None:
     return None
 
 
-def error_to_stored(error: BaseException, causes: int = _MAX_CAUSES) -> JsonValue:
+class _NestedErrors:
+    """The exceptions inside one exception. Each is stored once, and refers to earlier ones by their index.
+
+    Attributes:
+        enclosing: the ids of the exceptions that are being serialized, from the outermost inwards.
+        expansion: the size that the references read so far would have as copies. A message may quote each of them.
+    """
+
+    def __init__(self) -> None:
+        self.stored: list[JsonValue] = []
+        self.enclosing: list[int] = []
+        self.expansion = 0
+        self._indexes: dict[int, int] = {}
+        self._errors_and_sizes: list[tuple[BaseException, int]] = []
+
+    def __enter__(self) -> Self:
+        self._token = error_table.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        error_table.reset(self._token)
+
+    def index_of(self, error: BaseException) -> int:
+        if id(error) in self._indexes:
+            return self._indexes[id(error)]
+        if id(error) in self.enclosing or len(self.enclosing) > _MAX_NESTING:
+            raise Unstorable("it contains itself, or is nested too deeply")
+        self.enclosing.append(id(error))
+        try:
+            stored = _to_stored(error)
+        finally:
+            self.enclosing.pop()
+        stored["ancestors"] = [_name_of(cls) for cls in type(error).__mro__[1:] if issubclass(cls, BaseException)]
+        self._errors_and_sizes.append((_from_stored(stored), 1))  # if that fails, the error counts as unserializable
+        self._indexes[id(error)] = len(self.stored)
+        self.stored.append(stored)
+        return self._indexes[id(error)]
+
+    def error_at(self, index: int) -> BaseException:
+        error, size = self._errors_and_sizes[index]
+        self.expansion += size
+        if self.expansion > MOST_EXPANSION:
+            raise JournalError("The exceptions inside a stored exception refer to each other too often.")
+        return error
+
+    def restore(self, stored: Any, warn: Callable[[str], None] | None) -> None:
+        if stored["class"].partition(":")[0] not in sys.modules:
+            # Only the step has imported the module, such as a database driver, and a replay does not execute the step.
+            bases = [name for name in stored["ancestors"] if known_class(name)]
+            stored = stored | {"bases": bases, "shadowed": False}
+        before = self.expansion
+        error = _from_stored(stored)
+        self._errors_and_sizes.append((error, len(str(stored)) + self.expansion - before))
+        if warn and isinstance(error, _StandIn):
+            warn(
+                f"A recorded error contains a {stored['class']}, which `isinstance` matches only by its base classes. "
+                "Import or define that class at the top level of your module or cell."
+            )
+
+
+def error_to_stored(error: BaseException) -> JsonValue:
     """Serialize an exception. If its class cannot be restored, `error_from_stored` reports that later."""
+    with _NestedErrors() as nested:
+        nested.enclosing.append(id(error))
+        stored = _to_stored(error)
+    if nested.stored:
+        stored["nested"] = nested.stored
+    return stored
+
+
+def error_from_stored(stored: JsonValue, warn: Callable[[str], None] | None = None) -> BaseException:
+    """Restore a serialized exception. Raises `JournalError` if its class is missing or cannot be instantiated."""
+    fields = dict(cast("Fields", stored))
+    with _NestedErrors() as nested:
+        try:
+            for inner in cast("list[JsonValue]", fields.pop("nested", [])):
+                nested.restore(inner, warn)
+            return _from_stored(fields)
+        except JournalError:
+            raise
+        except Exception as cause:
+            raise JournalError(f"Cannot restore a recorded {fields['class']}: {cause!r}") from cause
+
+
+def _nested() -> _NestedErrors:
+    return cast("_NestedErrors", error_table.get())
+
+
+def _to_stored(error: BaseException) -> Fields:
     kind = type(error)
     text = _text(error)
     if isinstance(error, _RecordedMessage):
@@ -151,33 +238,25 @@ def error_to_stored(error: BaseException, causes: int = _MAX_CAUSES) -> JsonValu
     if not _is_importable(kind):
         stored["bases"] = [_name_of(base) for base in _nearest_importable(kind)]
         stored["shadowed"] = known_class(_top_level(stored["class"])) is not None
-    if causes and error.__cause__ is not None:
-        with suppress(JournalError):  # a cause that cannot be restored must not halt the replay
-            cause = error_to_stored(error.__cause__, causes - 1)
-            error_from_stored(cause)
-            stored["cause"] = cause
+    if error.__cause__ is not None:
+        with suppress(ValueNotJournalable):  # a cause that cannot be restored must not halt the replay
+            stored["cause"] = encode(error.__cause__)
     return stored | parts
 
 
-def error_from_stored(stored: JsonValue) -> BaseException:
-    """Restore a serialized exception. Raises `JournalError` if its class is missing or cannot be instantiated."""
-    fields = cast("Fields", stored)
+def _from_stored(fields: Any) -> BaseException:
     if fields.keys() == {"class", "text"}:
         raise JournalError(f"Exception class {fields['class']} cannot be restored: it is not serializable.")
-    try:
-        cls = _class_of(fields)
-        error = _from_parts(cls, fields)
-        text = decode(fields["text"])
-        if _text(error) != text and "state" in fields:
-            names = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "_recorded_message": text}
-            with suppress(TypeError):  # the class cannot be subclassed, so only its message is lost
-                error = _from_parts(type(cls.__name__, (_RecordedMessage, cls), names), fields)
-        if "cause" in fields:
-            error.__cause__ = error_from_stored(fields["cause"])
-    except JournalError:
-        raise
-    except Exception as cause:
-        raise JournalError(f"Cannot restore a recorded {fields['class']}: {cause!r}") from cause
+    cls = _class_of(fields)
+    error = _from_parts(cls, fields)
+    text = decode(fields["text"])
+    if _text(error) != text and "state" in fields:
+        names = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "_recorded_message": text}
+        with suppress(TypeError):  # the class cannot be subclassed, so only its message is lost
+            error = _from_parts(type(cls.__name__, (_RecordedMessage, cls), names), fields)
+    if "cause" in fields:
+        read = decode if TAG in fields["cause"] else _from_stored  # version 0.1.0 stored a cause in place
+        error.__cause__ = cast("BaseException", read(fields["cause"]))
     return error
 
 
@@ -264,7 +343,7 @@ def _parts(error: BaseException, state: dict[str, object]) -> Fields:
     args = error.args
     if isinstance(error, BaseExceptionGroup):
         group = cast("BaseExceptionGroup[BaseException]", error)  # pyright: ignore[reportUnnecessaryCast]
-        errors = [error_to_stored(item) for item in group.exceptions]
+        errors: list[JsonValue] = [_to_stored(item) for item in group.exceptions]
         return {"message": encode(group.message), "errors": errors, **_state_to_stored(state)}
     if not hasattr(type(error).__init__, "__code__"):
         # Built-in exceptions may keep arguments outside `args`, such as OSError's filename.
@@ -276,11 +355,21 @@ def _parts(error: BaseException, state: dict[str, object]) -> Fields:
 
 
 def _state_to_stored(state: dict[str, object]) -> Fields:
-    dropped = {name: _http_to_stored(name, value) for name, value in state.items() if not _is_storable(value)}
+    dropped = {name: _http_to_stored(name, value) for name, value in state.items() if not _may_keep(name, value)}
     stored = {"state": encode({name: value for name, value in state.items() if name not in dropped})}
     if dropped:
         stored["replaced"] = encode(dropped)
     return stored
+
+
+def _may_keep(name: str, value: object) -> bool:
+    """Return whether to store an attribute. Code may have wrapped an exception in order to hide its credentials."""
+    if not _is_storable(value):
+        return False
+    finder = CredentialFinder(guesses=False)
+    if len(_nested().enclosing) > 1:
+        finder.body({name: encode(value)})
+    return not finder.secrets
 
 
 def _state_from_stored(owner: type, stored: Fields) -> dict[str, object]:
@@ -327,11 +416,13 @@ def _from_parts(cls: type[BaseException], stored: Fields) -> BaseException:
         faults = cast("list[Any]", decode(stored["faults"]))
         return cls.from_exception_data(str(stored["title"]), [_detail_from_stored(item) for item in faults])
     if issubclass(cls, BaseExceptionGroup):
-        errors = [error_from_stored(item) for item in cast("list[JsonValue]", stored["errors"])]
+        errors = [_from_stored(item) for item in cast("list[JsonValue]", stored["errors"])]
         error = cast("BaseException", cast(Any, BaseExceptionGroup).__new__(cls, decode(stored["message"]), errors))
         vars(error).update(_state_from_stored(type(error), stored))
         return error
+    expansion = _nested().expansion
     args = cast("list[object]", decode(stored["args"]))
+    args_hold_errors = _nested().expansion > expansion
     builtin = cast(Any, next(item for item in cls.__mro__ if item.__module__ == "builtins"))
     # An extension class may have C-level fields that only its own `__new__` initializes.
     new = next(filter(inspect.isbuiltin, (vars(item).get("__new__") for item in cls.__mro__)))
@@ -344,13 +435,13 @@ def _from_parts(cls: type[BaseException], stored: Fields) -> BaseException:
         else:
             vars(error)[name] = value
     text = decode(stored["text"])
-    if _text(error) != text:
+    if _text(error) != text and not args_hold_errors:
         error.args = (text,)  # the message depended on something unserializable
     return error
 
 
 def _detail_to_stored(detail: Any) -> JsonValue:
-    """Serialize one pydantic validation error. An exception raised by a validator is stored as its message."""
+    """Serialize one pydantic validation error. An unserializable part of its context is stored as a string."""
     kept = {**detail}
     if not _is_storable(detail["input"]):
         kept["input"] = None

@@ -276,7 +276,7 @@ def _present(**fields: object) -> dict[str, object]:
 
 def recorded_error(record: StepError) -> BaseException:
     """Rebuild a step's recorded exception. Raises `JournalError` if its class is not available in this process."""
-    error = error_from_stored(record.raised)
+    error = error_from_stored(record.raised, warn)
     for advice in filter(None, map(stand_in_advice, errors_in(error))):
         warn(f"Step {record.name!r} has raised an error. {advice}")
     return error

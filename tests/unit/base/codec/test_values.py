@@ -595,6 +595,36 @@ def test_an_error_keeps_a_message_that_depends_on_its_request_but_not_the_creden
         assert (str(error), error.status) == (str(original), 402)
 
 
+def test_an_error_keeps_the_errors_inside_it_but_not_their_credentials():
+    inner = KeyError("seat", object())
+    inner.headers = {"Authorization": "Bearer hunter22", "Retry-After": "7"}
+    outer = ValueError("failed", [inner])
+    outer.orig = outer.__cause__ = inner
+    outer.attempts = {"first": (Point(inner), ExceptionGroup("both", [OSError(inner)]))}
+    group = inner.circle = ExceptionGroup("all", [outer])
+    for _ in ("inner step", "outer step"):
+        stored = error_to_stored(group)
+        assert "hunter22" not in str(stored)
+        group = error_from_stored(stored)
+        [error] = group.exceptions
+        assert isinstance(error.orig, KeyError)
+        point, both = error.attempts["first"]
+        assert error.orig is error.__cause__ is error.args[1][0] is point.x is both.exceptions[0].args[0]
+        assert (str(error), error.orig.headers["Retry-After"]) == (str(outer), "7")
+
+
+def test_a_cause_that_was_stored_in_place_is_restored():
+    stored = error_to_stored(ValueError()) | {"cause": error_to_stored(KeyError("seat"))}
+    assert repr(error_from_stored(stored).__cause__) == "KeyError('seat')"
+
+
+def test_references_between_stored_errors_cannot_expand_without_limit():
+    stored = error_to_stored(ValueError())
+    nested = [stored | {"state": {"both": [{"$type": "nested_error", "index": n}] * 2}} for n in range(40)]
+    with pytest.raises(JournalError, match="too often"):
+        error_from_stored(stored | {"nested": [stored, *nested]})
+
+
 def test_extension_exception_round_trips():
     with pytest.raises(ValueError, match="Unable to serialize") as raised:
         to_json(object())
