@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping
+from urllib.parse import unquote
 
 from agentbook.durable.journal.redaction import LocalRedactor, Redactor
 
 _ENDINGS = ("_API_KEY", "_AUTH_TOKEN", "_ACCESS_TOKEN")
-
+_LOGIN = re.compile(r"(?<=://)[^/\s]*@")
 
 MIN_KEY_LENGTH = 16
 """The minimum length of an API key. Shorter values are placeholders, such as ``ollama`` for a local server."""
@@ -34,7 +36,12 @@ def redact_environment(redactor: Redactor) -> None:
 
 
 def without_keys(text: str, secrets: Mapping[str, str]) -> str:
-    """Redact secrets, each given with its name."""
+    """Redact secrets, each given with its name, the passwords of proxies, and the login in any URL."""
     redactor = LocalRedactor(Redactor(environ={}))
     redactor.learn(secrets)
-    return redactor.text(text)
+    for name, url in os.environ.items():
+        if name.lower().endswith("_proxy"):
+            login = url.rpartition("@")[0].split("://")[-1]
+            pieces = re.split("[:/?#]", login)[1:]  # a parser's error quotes an unescaped password up to one of these
+            redactor.learn({unquote(secret): name for secret in (login, *pieces)})
+    return redactor.text(_LOGIN.sub("", text))

@@ -149,6 +149,20 @@ def why_unknown(error: BaseException, unknown_errors: Collection[str]) -> str | 
     return f"{info.type}: {info.message}" if info.message else info.type
 
 
+def with_transport_cause(message: str, error: BaseException) -> str:
+    """Add the innermost cause to the message of a connection error. An SDK may only say "Connection error"."""
+    if not _is_transport(error):
+        return message
+    causes = [error]
+    while isinstance(causes[-1].__cause__, Exception) and causes[-1].__cause__ not in causes:
+        causes.append(causes[-1].__cause__)
+    reasons = (error_info(cause).message for cause in reversed(causes[1:]))
+    reason = next(filter(None, reasons), "")
+    if reason in message:
+        return message
+    return f"{message.removesuffix('.')}: {reason}"  # in one sentence, because a summary shows only the first
+
+
 def names_interruption(error: str) -> bool:
     """Return True if the text of another process's error implies an unknown outcome, or masks its cause."""
     return any(pattern.search(error) for pattern in (_REPORTED, _QUOTED, _GATEWAY_TEXT, _MASKED))

@@ -22,6 +22,7 @@ from agentbook.base import codec
 from agentbook.base.errors import ConfigError, ModelError
 from agentbook.durable.journal.records import ErrorInfo, Interruption
 from agentbook.models import Image, ModelRequest, ProviderModel, ToolMessage, ToolSpec, UserMessage
+from agentbook.models.api_keys import addresses
 from agentbook.models.provider_messages import messages_of
 
 CHAT, ANTHROPIC, RESPONSES = "openai-chat:some-local-model", "anthropic:claude-sonnet-5-5", "openai:gpt-6.1-terra"
@@ -163,6 +164,31 @@ def test_failure_reports_its_reason_and_retriability(provider, name):
     assert refused.value.__cause__ is None
     assert refused.value.__suppress_context__
     assert len(provider.asked) == 3  # the SDKs do not retry on their own
+
+
+@EACH
+@pytest.mark.anyio
+async def test_a_proxys_refusal_is_reported_without_its_password(provider, name, monkeypatch):
+    async def refuse(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 407 Wrong password hunter@22\r\n\r\n")
+        writer.close()
+
+    async with await asyncio.start_server(refuse, "127.0.0.1") as proxy:
+        monkeypatch.setenv("https_proxy", f"http://ada:hunter%4022@127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
+        for variable in addresses():
+            monkeypatch.setenv(variable, "https://provider.invalid")
+        with pytest.raises(ModelError, match="407 Wrong password «redacted: https_proxy»") as refused:
+            await ProviderModel(name).respond(FIRST)
+    assert refused.value.__cause__ is None
+
+
+@pytest.mark.parametrize("url", ["socks://ada:hunter22@proxy", "http://ada:hunter22#x@proxy"])
+def test_an_invalid_proxy_is_reported_without_its_password(provider, monkeypatch, url):
+    monkeypatch.setenv("https_proxy", url)
+    with pytest.raises(ConfigError, match="URL") as refused:
+        ask(ProviderModel(CHAT))
+    assert "hunter22" not in str(refused.value)
 
 
 @EACH
