@@ -12,6 +12,11 @@ from typing import Literal
 
 from agentbook.base.notices import NOT_EXECUTED, NOT_STORED, known_outcome, what_happened
 
+EXPIRED_DEADLINE = (
+    "The deadline of run.timeout is recorded, so it stays expired. Catch the TimeoutError.\n"
+    "Or, if no unsafe call or question has followed the error, rename the timeout to give it a new deadline."
+)
+
 DETAIL = " · "
 
 WithoutMessages = Literal["stop"] | list[str]

@@ -28,11 +28,13 @@ from agentbook.base.errors import (
     Signal,
     UsageError,
 )
-from agentbook.base.halt_messages import DETAIL, WithoutMessages, how_to_drop_messages
+from agentbook.base.halt_messages import DETAIL, EXPIRED_DEADLINE, WithoutMessages, how_to_drop_messages
 from agentbook.durable.calls.holds import halt_for_other_run
 from agentbook.durable.calls.replay.code_tasks import is_cancelled
 from agentbook.durable.journal.error_locations import place_in_user_code
-from agentbook.durable.journal.tool_results import as_written, error_info
+from agentbook.durable.journal.error_outcomes import with_transport_cause
+from agentbook.durable.journal.tool_results import as_written, error_info, errors_in
+from agentbook.models.api_keys import without_keys
 from agentbook.models.model import is_forced
 
 log = logging.getLogger(__name__)
@@ -118,6 +120,9 @@ async def _end(turn: Turn, error: BaseException) -> None:
     info = error_info(error)
     where = place_in_user_code(info)
     cause = f"{info.type}: {info.message}".removesuffix(": ")
+    explained = with_transport_cause(cause, error)
+    if explained != cause:
+        cause = without_keys(explained, {})
     if where:
         cause += f"{DETAIL}raised at {where}"
     if isinstance(error, NotRecorded) and is_forced():  # it has its own advice, and no test resumes a run
@@ -125,7 +130,7 @@ async def _end(turn: Turn, error: BaseException) -> None:
         return
     without = None
     if not advice:
-        advice = _how_to_fix(turn, where or "")
+        advice = _how_to_fix(turn, error, where or "")
         without = await _without_messages(turn)
     if without:
         advice += how_to_drop_messages(turn.run, without)
@@ -139,7 +144,9 @@ def _explain_journal_error(turn: Turn, error: JournalError) -> str:
     return f"{cause}\nOnce that is fixed, {how_to_restart(turn.root)}."
 
 
-def _how_to_fix(turn: Turn, where: str) -> str:
+def _how_to_fix(turn: Turn, error: BaseException, where: str) -> str:
+    if any(EXPIRED_DEADLINE in getattr(inner, "__notes__", ()) for inner in (*errors_in(error), error.__cause__)):
+        return f"{EXPIRED_DEADLINE}\nThen {how_to_restart(turn.root)}."
     # An agent keeps the functions that it was created with, so rerunning the fixed cell alone has no effect.
     is_agent_in_cell = turn.task.snapshot.what == "agent" and where.startswith("cell [")
     again = " (also rerun the cell with `Agent(…)`)" if is_agent_in_cell else ""

@@ -221,7 +221,7 @@ async def alert_and_raise_for_a_retry(run, _):
     try:
         data = await run.step("fetch", lambda: 5 if nth("fetch") > 1 else refuse("fetch"), replay="safe")
     except ValueError:
-        await run.step("alert", mail, "ops", "The fetch failed.")
+        await run.step("alert", mail, "ops", "The fetch failed.", replay="safe")
         raise
     return await run.step("store", do, f"store {data}")
 

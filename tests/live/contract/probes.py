@@ -313,7 +313,7 @@ async def keyed_calls_after_a_timeout(run):
         await run.step("unkeyed", do, "unkeyed")
 
 
-@probe("alert fetch end", stops("RuntimeError"), COMPLETES)
+@probe("alert fetch end", stops("retry"), stops("retry"), Process("completes", after=retry("fetch")))
 async def alert_and_raise(run):
     try:
         await run.step("fetch", fail_once, "fetch")
@@ -339,7 +339,7 @@ async def alert_after_an_effect(run):
     try:
         await run.step("deposit", fail_once, "deposit")
     except ValueError:
-        await run.step("alert", do, "alert")
+        await asyncio.gather(run.step("alert", do, "alert"))
         raise
     await run.step("end", do, "end")
 

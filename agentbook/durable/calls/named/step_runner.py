@@ -403,7 +403,7 @@ class StepRunner:
         for end in failed:
             assert end.error is not None, "the step has failed"
             call = by_name.get(end.name, calls[0])  # only the outcomes of a group have names
-            execution.errors.mark_raised(end.error, end.seq, call)
+            execution.errors.mark_raised(end.error, end.seq, call, execution.root)
             is_final = isinstance(end.error, AlreadyDone) or (call.waits_for_run and isinstance(end.error, RUN_ENDINGS))
             is_users = call.described is None or call.waits_for_run
             if is_users and not is_final and self._services.undoing is None:

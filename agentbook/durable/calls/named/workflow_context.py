@@ -17,6 +17,7 @@ from agentbook.base import codec
 from agentbook.base.errors import (
     ConfigError,
 )
+from agentbook.base.halt_messages import EXPIRED_DEADLINE
 from agentbook.base.wrappers import ForeignAgent
 from agentbook.durable.calls.call_policy import (
     DEFAULT_REPLAY,
@@ -94,8 +95,6 @@ class WorkflowContext:
         """
         runtime = self._runtime
         for execution, _ in calling_code():
-            if execution.errors.raised and not self._in_unsafe_step():
-                execution.errors.has_key = True
             if execution.run is not runtime:
                 continue
             after = execution.errors.unpinned(runtime.facts)
@@ -112,10 +111,6 @@ class WorkflowContext:
         if renamed and asked not in facts.steps:
             return runtime.steps.key(renamed[0])
         return runtime.steps.key(asked)
-
-    def _in_unsafe_step(self) -> bool:
-        steps = self._runtime.facts.steps
-        return any(name in steps and steps[name].marker for name in running_steps(self._runtime.journal))
 
     def _pin(self, errors: list[int]) -> None:
         if not (self._runtime.checks.ended or self._runtime.journal.stopped):
@@ -450,5 +445,11 @@ class WorkflowContext:
         length = timedelta(seconds=seconds, minutes=minutes, hours=hours, days=days)
         seconds_of(f"timeout {name!r}", length)
         left = await self._runtime.waits.set_limit(self._runtime.caller(), name, length)
-        async with asyncio.timeout(max(left, _OVERDUE)):
-            yield
+        limit = asyncio.timeout(max(left, _OVERDUE))
+        try:
+            async with limit:
+                yield
+        except TimeoutError as error:
+            if limit.expired():
+                error.add_note(EXPIRED_DEADLINE)  # not a message, which the code may have passed to a recorded step
+            raise

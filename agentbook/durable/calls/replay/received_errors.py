@@ -15,6 +15,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from agentbook.base.errors import ConfigError, StepMismatch
+from agentbook.durable.calls.replay.code_tasks import CodeTask
 from agentbook.durable.calls.replay.replay_catch_up import StepLike, may_have_effect
 from agentbook.durable.journal.fold import Facts
 
@@ -25,6 +26,7 @@ class RaisedError(NamedTuple):
     error: BaseException
     seq: int
     call: StepLike
+    children: dict[tuple[int, ...], int]  # how many tasks the caller and each of its ancestors had started, by path
 
 
 class ReceivedErrors:
@@ -34,15 +36,12 @@ class ReceivedErrors:
 
     Attributes:
         raised: the step errors, by `id`. If one leaves the code, `escaped_errors.py` finds its record here.
-        has_key: True if the code has read an idempotency key after an error. An error that only caused an alert on its
-            way out is retried, but not if a safe step with ``run.key("wallet")`` may have paid in the meantime.
     """
 
-    __slots__ = ("_observed", "_unpinned", "has_key", "raised")
+    __slots__ = ("_observed", "_unpinned", "raised")
 
     def __init__(self) -> None:
         self.raised: dict[int, RaisedError] = {}
-        self.has_key = False
         self._observed: dict[int, None] = {}  # smaller than a set while empty, as in most suspended runs
         # Without this list, each step of a loop that catches errors would check all errors before it.
         self._unpinned: list[int] = []
@@ -55,10 +54,11 @@ class ReceivedErrors:
         self._observed[seq] = None
         self._unpinned.append(seq)
 
-    def mark_raised(self, error: BaseException, seq: int, call: StepLike) -> None:
+    def mark_raised(self, error: BaseException, seq: int, call: StepLike, root: CodeTask) -> None:
         """Record that the code has received a step's error, whose record is at `seq`."""
         self.mark_observed(seq)
-        self.raised[id(error)] = RaisedError(error, seq, call)  # holding the error keeps its id from being reused
+        children = {task.path: task.children for task in (call.caller or root).lineage()}
+        self.raised[id(error)] = RaisedError(error, seq, call, children)  # holding the error reserves its id
 
     def was_observed(self, seq: int) -> bool:
         return seq in self._observed

@@ -98,29 +98,6 @@ async def test_an_error_is_pinned_by_a_safe_fallback_that_has_an_idempotency_key
     assert (bank.charged, truck.charged) == (["wallet"], ["parcel"])
 
 
-@pytest.mark.rule("a-fallback-pins-the-error")
-@pytest.mark.parametrize(("has_fallback", "charged"), [(True, ["wallet"]), (False, ["card"])])
-def test_an_error_that_leaves_the_code_after_an_alert_stays_pinned_if_a_key_was_read(book, has_fallback, charged):
-    bank = Bank("card")
-
-    @workflow()
-    async def checkout(run, _):
-        try:
-            await run.step("card", bank.charge, "card")
-        except ValueError:
-            await run.step("alert", str, "declined")
-            if has_fallback:
-                await run.step("wallet", lambda _: bank.charge("wallet"), run.key("wallet"), replay="safe")
-            raise
-
-    run = book.start(checkout)
-    halted(run, "card")
-    run.resume()
-    with suppress(RunHalted):
-        run.wait(DEADLINE)
-    assert bank.charged == charged
-
-
 async def test_a_task_takes_the_options_of_a_step(book):
     bank = Bank("card")
 
@@ -707,7 +684,7 @@ async def test_another_run_closes_the_question_that_a_cell_has_stopped_waiting_f
     assert of(run.handle, QuestionClosed)
 
 
-def test_another_run_does_not_pin_the_error_of_a_sibling_task(book):
+def test_another_run_pins_the_error_of_a_sibling_task(book):
     bank, declined = Bank("card"), threading.Event()
 
     async def invoice():
@@ -723,8 +700,8 @@ def test_another_run_does_not_pin_the_error_of_a_sibling_task(book):
         await card
 
     run = book.start(checkout)
-    halted(run, "declined")
-    run.resume()
+    halted(run, "is not retried")
+    run.retry("card")
     run.wait()
     assert bank.charged == ["card"]
 

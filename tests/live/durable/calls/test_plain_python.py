@@ -206,14 +206,14 @@ def test_a_new_try_does_not_repeat_a_step_whose_error_is_pinned(book, follows):
     assert bank.asked.count("first") == 1
 
 
-def test_safe_steps_sleeps_and_other_tasks_do_not_pin_an_error(book):
+def test_safe_steps_and_sleeps_do_not_pin_an_error(book):
     bank = Bank("ada")
 
     @workflow()
     async def bill(run, _):
         async def later(card):
             await run.step("look", comes, card, 0.2, replay="safe")
-            return await run.step("charge later", bank.charge, card)
+            return await run.step("charge later", bank.charge, card, replay="safe")
 
         ends = await asyncio.gather(run.step("charge", bank.charge, "ada"), later("ben"), return_exceptions=True)
         await run.step("log", str, len(ends), replay="safe")

@@ -284,6 +284,23 @@ def test_a_raised_unknown_outcome_continues_after_an_effect_and_an_alert(book, m
     assert mailer.sent == ["ada", "ops"]
 
 
+def test_a_run_continues_after_its_expired_timeout_is_renamed_as_advised(book):
+    limit = {"name": "decide", "seconds": 0.01}
+
+    @workflow()
+    async def offer(run, _):
+        async with run.timeout(**limit):
+            return await run.ask("wanted", "Do you want it?", bool)
+
+    run = book.start(offer)
+    with pytest.raises(RunHalted, match=r"(?s)stays expired.*rename the timeout.*resume\(\)"):
+        run.wait()
+    limit.update(name="decide again", seconds=NEVER)
+    run.resume()
+    run.answer("wanted·2", True, early=True)
+    assert run.wait() is True
+
+
 def test_concurrent_steps_do_not_each_record_every_error(book):
     @workflow()
     async def batch(run, _):

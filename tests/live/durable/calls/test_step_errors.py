@@ -2,6 +2,7 @@
 
 import sys
 from functools import partial
+from types import SimpleNamespace
 
 import httpx2
 import openai
@@ -89,6 +90,30 @@ async def test_an_error_keeps_its_response_and_explains_a_dropped_attribute_live
             _ = error.response.elapsed
         await run.step("fallback", runs.does("fallback"))
     assert runs.starts == ["ask", "fallback"]
+
+
+async def test_an_inner_error_is_replayed_with_a_warning_if_only_the_step_imports_its_class(runs, monkeypatch):
+    duplicate = type("Duplicate", (Exception,), {"__module__": "driver"})
+    monkeypatch.setitem(sys.modules, "driver", SimpleNamespace(Duplicate=duplicate))
+    run = await runs.holder("pauses")
+    error = await outcome(run.step("add", runs.does("add", ValueError(duplicate("UNIQUE")))))
+    assert type(error.args[0]) is duplicate
+    await run.step("update", runs.does("update"))
+    monkeypatch.delitem(sys.modules, "driver")
+    duplicate.__qualname__ = "AsInAnotherProcess"
+    run = await runs.holder("pauses")
+    with pytest.warns(AgentbookWarning, match="contains a driver:Duplicate"):
+        error = await outcome(run.step("add", runs.does("add")))
+    assert repr(error) == "ValueError(Duplicate('UNIQUE'))"
+
+
+def test_a_halt_names_the_cause_of_a_librarys_connection_error(book):
+    @agentbook.workflow()
+    async def flow(run, _):
+        raise ConnectionError("Connection error.") from httpx2.ProxyError("407 from http://ada:pw@proxy")
+
+    with pytest.raises(RunHalted, match="Connection error: 407 from http://proxy"):
+        book.start(flow).wait()
 
 
 def test_a_response_body_is_redacted_before_it_is_truncated(book):
