@@ -40,6 +40,7 @@ from agentbook.book.live.call_log import showing_calls
 from agentbook.book.reading.export import load
 from agentbook.book.run import execute, next_steps
 from agentbook.book.tries import newest_try
+from agentbook.book.waiting.waiting_reasons import for_this_book
 from agentbook.cli.output import (
     BAD_NEWS,
     AsJson,
@@ -489,11 +490,11 @@ def pending(book: Book, json: AsJson = False) -> None:
             say(f"    to find its outcome, look up the key {item.key} at the service that it called")
         if item.until:
             say(f"    {still_waits(item.until)}")
-        say(f"    {item.command}", "dim")
+        say(f"    {for_this_book(book.core, item.command)}", "dim")
         if item.mismatch:
             for change, steps in item.mismatch.rulings.items():
                 command = shlex.join(["agentbook", "control", "override", item.run, change, *steps])
-                say(f"    {command}", "dim")
+                say(f"    {for_this_book(book.core, command)}", "dim")
 
 
 def effects(

@@ -78,25 +78,24 @@ def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None
     settings = settings_for(folder)
     url = url_for(folder, url)
     checks = asyncio.run(jetstream_doctor.doctor(settings, url, more=examine))
-    failures = [check for check in checks if check.verdict == "fail"]
-    failed = {check.name for check in failures}
-    trouble = "; ".join(f"{check.found}: {check.advice}" for check in failures)
+    failed = {check.name for check in checks if check.verdict == "fail"}
     facts: dict[str, object] = {}
     lines: list[str] = []
     if url is not None:
         facts = {"url": parse(url).url}
         if "connection" in failed:
-            raise ServerError(trouble)
+            raise ServerError(_trouble_in(checks))
         lines = [f"{facts['url']}  external server, reachable; run `agentbook doctor` for details"]
     elif "supervisor" not in failed:
         facts, lines = _embedded_status(settings)
     if not lines and not failed:
         lines = [f"no server runs in {settings.dir}; `agentbook server up` starts it, and so does opening a book"]
-        counts = _count_offline(settings)
-    if counts:
+        checks += _examine_offline(settings, examine)
+    if any(counts.values()) or (counts and facts):
         facts["runs"] = counts
         by_status = ", ".join(f"{count:,} {status_word(name)}" for name, count in counts.items() if count)
         lines.append(f"runs: {by_status or 'none'}")
+    trouble = _trouble_in(checks)
     if trouble:
         facts["trouble"] = trouble
     if json:
@@ -105,8 +104,12 @@ def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None
         for line in lines:
             say(line)
         _say_checks([check for check in checks if _needs_attention(check)])
-    if failed or counts.get("halted"):
+    if trouble or counts.get("halted"):
         raise typer.Exit(BAD_NEWS)
+
+
+def _trouble_in(checks: list[jetstream_doctor.Check]) -> str:
+    return "; ".join(f"{check.found}: {check.advice}" for check in checks if check.verdict == "fail")
 
 
 def _embedded_status(settings: Settings) -> tuple[dict[str, object], list[str]]:
@@ -127,23 +130,22 @@ def _needs_attention(check: jetstream_doctor.Check) -> bool:
     return check.verdict == "fail" or (check.name == "runs" and check.verdict == "warn")
 
 
-def _count_offline(settings: Settings) -> dict[str, int]:
-    """Count the runs of a book whose server is not running: a run stays halted after its script has exited."""
+def _examine_offline(settings: Settings, examine: jetstream_doctor.Examine) -> list[jetstream_doctor.Check]:
+    """Return the failed checks of a book whose server is not running: its runs may still need an operator."""
 
-    async def count() -> dict[str, int]:
+    async def failures() -> list[jetstream_doctor.Check]:
         async with existing_book(settings.dir, None) as (connection, _):
-            return await count_runs(connection)
+            return [check for check in await examine(connection) if check.verdict == "fail"]
 
     if not EmbeddedFolder(settings.dir).holds_book():
-        return {}
+        return []
     try:
-        counts = asyncio.run(count())
+        return asyncio.run(failures())
     except UsageError:  # the server has been started, but no book was ever opened on it
-        counts = {}
+        return []
     finally:
         with suppress(UsageError):  # another process has opened the book meanwhile
             embedded.down(settings)
-    return counts if any(counts.values()) else {}
 
 
 def doctor(folder: Folder = None, url: Url = None, json: AsJson = False) -> None:

@@ -40,6 +40,9 @@ class _Finding(NamedTuple):
     verdict: Verdict = "warn"
 
 
+_UNKNOWN_OUTCOME = _Finding("with a call whose outcome is unknown", _PENDING, "fail")
+
+
 async def count_runs(connection: Connection) -> dict[str, int]:
     index = await RunIndex.read(connection)
     counts = index.counts()
@@ -59,8 +62,8 @@ async def examine_runs(connection: Connection, seconds: float = 4.0) -> list[Che
                     findings = [_finding(run, reason) for reason in await why_stuck(connection, run)]
                     for finding in filter(None, findings):
                         blocked[finding][run.run] = None
-                if run.unknown_steps and await _has_lost_outcome(connection, run):
-                    blocked[_Finding("with a call whose outcome is unknown", _PENDING, "fail")][run.run] = None
+                if run.unknown_steps and any(_is_unnoticed(run, item) for item in await pending_in(connection, run)):
+                    blocked[_UNKNOWN_OUTCOME][run.run] = None
     except TimeoutError:
         checks.append(
             Check("runs", "warn", f"not all runs could be checked in {seconds:g} s", "see `agentbook pending`")
@@ -79,9 +82,10 @@ async def examine_runs(connection: Connection, seconds: float = 4.0) -> list[Che
     return checks or [Check("runs", "ok", "no run is blocked")]
 
 
-async def _has_lost_outcome(connection: Connection, run: RunSnapshot) -> bool:
-    """Return whether a run has an unresolved call that its status does not reveal, because it has not halted."""
-    return any(item.kind == "unknown" or run.finished for item in await pending_in(connection, run))
+def _is_unnoticed(run: RunSnapshot, item: Waiting) -> bool:
+    """Return whether an item has an unknown outcome that the status of its run does not reveal."""
+    needs_resolution = item.kind == "halt" or bool(item.unknown)
+    return item.kind == "unknown" or (needs_resolution and run.status != "halted")
 
 
 async def _processes(connection: Connection) -> list[Check]:
@@ -124,6 +128,8 @@ def _finding(run: RunSnapshot, reason: Reason) -> _Finding | None:
 def _pending_finding(run: RunSnapshot, item: Waiting) -> _Finding:
     if item.kind == "unreadable":
         return _Finding("damaged, or written by another version of agentbook", _PENDING, "fail")
+    if _is_unnoticed(run, item):
+        return _UNKNOWN_OUTCOME
     if run.step.lacks_code:
         return _Finding(f"halted, because the workers have different code for {run.type}", _PENDING)
     return _Finding("waiting for the user" if item.kind in ASKING else "halted", _PENDING)

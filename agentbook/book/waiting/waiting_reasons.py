@@ -10,10 +10,11 @@ import asyncio
 import logging
 from collections.abc import Collection
 from concurrent.futures import Future
+from contextlib import suppress
 
 from agentbook.agents.worker.event_loops import within_run
 from agentbook.base import system
-from agentbook.base.errors import AgentbookError
+from agentbook.base.errors import AgentbookError, ConfigError
 from agentbook.base.notices import notify
 from agentbook.base.settings import Settings, url_from_environment
 from agentbook.book.reading.outcome import outcome_of
@@ -24,6 +25,7 @@ from agentbook.book.runtime.marimo_cells import waiting_cell
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import ASKING, asked_by
 from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.jetstream.client.connection import parse
 from agentbook.jetstream.client.outages import be_patient
 
 log = logging.getLogger(__name__)
@@ -123,7 +125,11 @@ def for_this_book(core: Core, command: str) -> str:
     names = ("dir", "durability", "namespace") if core.embedded else ("namespace",)
     needed = {name: str(getattr(core.settings, name)) for name in names}
     needed = {name: value for name, value in needed.items() if value != str(getattr(defaults, name))}
-    if core.embedded != (url_from_environment() is None):
-        needed["url"] = "" if core.embedded else core.target.url
+    url = "" if core.embedded else core.target.url
+    default_url = url_from_environment() or ""
+    with suppress(ConfigError):  # an invalid variable names another book, too
+        default_url = parse(default_url).url
+    if url != default_url:
+        needed["url"] = url
     variables = "".join(system.shell_variable(f"AGENTBOOK_{name.upper()}", value) for name, value in needed.items())
     return command.replace("agentbook ", f"{variables}agentbook ")

@@ -208,11 +208,12 @@ async def questions_of(connection: Connection, run: RunSnapshot) -> list[str]:
 async def pending_in(connection: Connection, run: RunSnapshot) -> list[Waiting]:
     """Return what a root run waits for, and then the unresolved calls for which it does not wait."""
     found = [] if run.ended else [item async for item in waiting_in(connection, run)]
+    caveat = "; a cancellation cannot stop a plain function, so it may still be running" if run.cancelled else ""
     listed = {call.subject for item in found for call in (item, *item.unknown)}
     with storage.unless_unreadable(run.run), suppress(RunEnded):
         for call in await unresolved_calls(connection, run):
             if call.subject not in listed:
-                found.append(replace(_halt(run.run, call), kind="unknown"))
+                found.append(replace(_halt(run.run, call), kind="unknown", cause=call.cause + caveat))
     return found
 
 

@@ -118,6 +118,20 @@ def test_status_reports_a_halted_run_after_its_server_has_stopped(folder):
     assert "no server runs" in folder("server", "down")
 
 
+def test_unknown_outcome_fails_the_status_of_a_stopped_server_and_its_command_names_the_book(folder):
+    @tool(replay="unsafe")
+    def refund() -> str:
+        """Pay money back."""
+        raise TimeoutError
+
+    with agentbook.open(settings=folder.settings) as book:
+        book.start(Agent("billing", model=ScriptedModel([ToolCall("refund"), DONE]), tools=[refund]), "Go.").wait()
+    folder("server", "down")
+    assert "outcome is unknown" in folder.json("server", "status", code=1)["trouble"]
+    with_cluster = Cli(folder.settings, AGENTBOOK_URL="nats://cluster")
+    assert "AGENTBOOK_URL" in with_cluster("pending", "--dir", str(folder.settings.dir))
+
+
 def test_up_status_and_down_start_show_and_stop_the_folders_server(folder):
     assert "no server runs" in folder("server", "status")
     assert folder.json("server", "status") is None

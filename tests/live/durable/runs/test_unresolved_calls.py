@@ -118,6 +118,17 @@ def test_call_of_a_killed_process_is_listed_from_its_cancellation_to_its_purge(b
     assert not book.pending()
 
 
+@pytest.mark.anyio
+async def test_doctor_fails_for_a_halted_step_of_a_block_whose_status_stays_running(book):
+    def refund():
+        raise TimeoutError
+
+    with pytest.raises(agentbook.ResumeHalt):
+        async with book.run("r") as block:
+            await block.step("refund", refund)
+    assert alarms(book, MetricsReader(book.core.connection)) == (1, 1, 0)
+
+
 def test_conversation_notifies_once_and_a_fork_not_at_all(book, bank):
     inbox = queue.Queue()
     book.on_pending("pager", inbox.put)
