@@ -120,6 +120,12 @@ async def send() -> str:
     raise OutcomeUnknown("no answer")
 
 
+@tool(replay="unsafe")
+async def refund(order: int) -> str:
+    """Let the agent finish without the outcome."""
+    raise TimeoutError("The bank did not respond.")
+
+
 async def in_a_cell():
     async with book.run("needs-answer") as run:
         await run.complete(await run.ask("size", "Which size?", str))
@@ -129,6 +135,7 @@ needy = {
     "approval": payer,
     "denial": payer,
     "outcome": Agent("sender", model=ScriptedModel([ToolCall("send", {}), "done"]), tools=[send]),
+    "finding": Agent("billing", model=ScriptedModel([ToolCall("refund", {"order": 42}), "done"]), tools=[refund]),
     "bound": Agent("brief", model=ScriptedModel([ToolCall("nothing", {}), "done"]), max_iterations=1),
     "code": Agent("mended", model=ScriptedModel([lambda r: (gates / "mended").read_text()])),
 }
@@ -138,13 +145,14 @@ asking = asyncio.ensure_future(in_a_cell())
 '''
 
 
-def test_all_that_needs_a_person_is_settled_from_pending_by_keyboard(open_cells, gates):
+def test_all_that_needs_a_person_is_settled_from_pending_by_keyboard(open_cells, gates, shoot):
     page = open_cells(NEEDY, "book.pending()", "%agentbook")
     page.run_all()
     page.await_all()
     pending, board = (page.page.locator(".ab-dashboard").nth(at) for at in (0, 1))
     board.get_by_role("searchbox").fill("needs-")
-    expect(board.locator(".ab-ask")).to_have_count(6)
+    expect(board.locator(".ab-ask")).to_have_count(7)
+    shoot(pending.get_by_role("group", name="needs-finding", exact=True), "pending-unknown-outcome")
     assert page.violations(board) == []
     (gates / "mended").write_text("done")
     # From the question itself, Tab leads to its first button or its field.
@@ -152,6 +160,7 @@ def test_all_that_needs_a_person_is_settled_from_pending_by_keyboard(open_cells,
         "approval": "Enter",
         "denial": "Tab Enter n o Enter",
         "outcome": "Enter 1 Enter",
+        "finding": "Enter 1 Enter",
         "bound": "Enter 5 Enter",
         "code": "Enter",
         "answer": "X L Enter",

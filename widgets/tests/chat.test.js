@@ -108,6 +108,7 @@ for (const [ask, shown, further] of [
   [{ kind: "approval", pretend: true, held: [] }, ["Pretend it returned…", "Run it for real…"], ["Deny…", "Stop here"]],
   [{ kind: "approval", held: [] }, ["Run it for real…", "Deny…"], ["Stop here"]],
   [{ kind: "halt" }, ["It happened…", "It did not happen: run it"], ["It failed…"]],
+  [{ kind: "unknown" }, ["It happened…", "It did not happen…"], ["It failed…"]],
   [{ kind: "mismatch", choices: RULINGS }, ["Same call", "New call"], ["Resume"]],
 ]) {
   test(`a decision shows two opposite actions and More: ${shown}`, () => {

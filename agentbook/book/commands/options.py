@@ -130,7 +130,7 @@ class TypedOutcome(Options):
 
     value: str | None = _option("The call succeeded and returned this JSON or string.")
     error: str | None = _option("The call failed with this message.", "TEXT")
-    did_not_happen: bool = Field(default=False, description="The call runs again.")
+    did_not_happen: bool = Field(default=False, description="The call had no effect. If halted, it runs again.")
     evidence: str | None = _option("How you know; stored with the run.", "TEXT")
     by: str | None = _option("Who decided, if that is not you.", "NAME")
     min_age: float | None = _option("Refuse if the call is younger than this, in seconds.", "SECONDS")
