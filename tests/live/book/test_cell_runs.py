@@ -433,7 +433,7 @@ async def test_a_halt_of_a_run_that_nobody_holds_is_resolved_by_any_book(new_boo
         assert await run.step("charge", steps.does("charge")) == "charge"
         await run.complete()
     await run.handle
-    with pytest.raises(RunEnded):
+    with pytest.raises(OperationRejected, match="already resolved"):
         await asyncio.to_thread(run.handle.resolve, caught.value.subject, value=1)
     assert steps.starts == ["charge", "charge"]
 
