@@ -151,6 +151,7 @@ class Calls:
 
     def __init__(self, book, run):
         results = pd.DataFrame([{"input": "hi", "output": None, "status": "completed", "error": None, "run": run.id}])
+        results = results.assign(tokens=None, cost=None, seconds=None)
         self.book = {
             "start": lambda: book.start(greeter(), "other", run_id="other"),
             "map": lambda: book.map(greeter(), ["other"], name="other"),

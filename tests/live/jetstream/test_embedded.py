@@ -487,7 +487,7 @@ def test_binary_of_the_wheel_and_one_on_path_are_found(monkeypatch, tmp_path):
     beside = server.find_server()
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
     assert server.find_server() == beside.resolve()
-    monkeypatch.setattr(server, "_from_wheel", lambda: None)
+    monkeypatch.setattr(server, "from_wheel", lambda: None)
     (tmp_path / beside.name).touch(mode=0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     assert server.find_server() == tmp_path / beside.name

@@ -121,7 +121,8 @@ def test_a_kill_inside_an_unsafe_tool(book, tmp_path):
     with crashlab.holder(agent, fault="inside_tool:refund", start="r", input="Refund order 42.") as victim:
         assert victim.wait(WAIT) == -9
     run = book.start(agent, "Refund order 42.", run_id="r")
-    repeats = run.pending(WAIT)  # if the model asks for the refund again, the call waits for an approval
+    # If the model asks for the refund again, the call waits for an approval.
+    repeats = [item for item in run.pending(WAIT) if item.kind == "approval"]
     print("After an unknown outcome:", repeats or run.wait(WAIT))
     assert last_request(run)[-1].interrupted is not None
     assert (tmp_path / "ledger").read_text() == "42\n"

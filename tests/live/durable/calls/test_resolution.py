@@ -12,7 +12,6 @@ from agentbook.base.errors import (
     Fenced,
     OperationRejected,
     ResumeHalt,
-    RunEnded,
     ToolError,
 )
 from agentbook.durable.calls.named.step_functions import Task
@@ -141,12 +140,6 @@ async def test_a_step_that_may_still_run_is_too_young(runs):
     with raises_reason(OperationRejected, "halt_too_young"):
         await say(runs, HAPPENED, min_age=60)
     assert isinstance(await say(runs, HAPPENED, min_age=0), Resolution)
-
-
-async def test_an_ended_run_rejects_a_resolution(runs):
-    await halted(runs, "charge")
-    with pytest.raises(RunEnded):
-        await say(runs, HAPPENED, ended="cancelled")
 
 
 async def test_the_dispatch_that_halted_does_not_continue_after_the_resolution(runs):

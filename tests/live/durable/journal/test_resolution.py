@@ -376,17 +376,9 @@ async def test_first_resolution_wins_and_repeating_it_is_allowed(step):
     with raises_reason(OperationRejected, "already_resolved"):
         await say(step, NOT)
     await journal.commit("complete", state=None)
-    assert await say(step, again, ended="completed") is None
+    assert await say(step, again) is None
     with raises_reason(OperationRejected, "already_resolved"):
-        await say(step, NOT, ended="completed")
-
-
-@pytest.mark.anyio
-async def test_ended_run_rejects_a_resolution(step):
-    await halted(step)
-    with pytest.raises(RunEnded, match="cancelled"):
-        await say(step, HAPPENED, ended="cancelled")
-    assert "resolution" not in await step.kinds()
+        await say(step, NOT)
 
 
 @pytest.mark.anyio
@@ -506,11 +498,12 @@ def test_resolve_requires_exactly_one_outcome(book):
     assert "resolution" not in [record.kind for record in run.journal()]
 
 
-def test_cancelled_or_missing_run_rejects_a_resolution(book):
+def test_purged_or_missing_run_rejects_a_resolution(book):
     run = charging_run(book, Charges(OutcomeUnknown("?")))
     with pytest.raises(RunHalted):
         run.wait()
     run.cancel()
+    book.purge(run.id)
     with pytest.raises(RunEnded):
         run.resolve("r.agent.0.1", value=1)
     with pytest.raises(RunNotFound):
