@@ -181,7 +181,7 @@ def _count(day: Day, outcome: Outcome) -> None:
 
 def _audit(day: Day, site: Site, outcome: Outcome) -> None:
     with agentbook.open(settings=site.settings, engine=False) as book:
-        asked = {each.run for each in book.pending()}
+        asked = {each.run for each in book.pending() if each.kind != "unknown"}
         for run in (book.get(f"r{number}") for number in range(day.runs)):
             if report := run.check():
                 outcome.audited += 1
