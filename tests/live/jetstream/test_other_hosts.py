@@ -14,8 +14,6 @@ from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded
 from agentbook.jetstream.server.folder import Folder
 
-pytestmark = pytest.mark.rule("one-machine-at-a-time")
-
 UNSHARE = ["unshare", "--map-root-user", "--uts", "--mount", "--pid", "--mount-proc", "--kill-child"]
 PROGRAM = """
 import socket, subprocess, sys, tempfile
@@ -62,6 +60,7 @@ def second_machine(folder, locks, host="second"):
         yield call
 
 
+@pytest.mark.rule("one-machine-at-a-time")
 @pytest.mark.parametrize("locks", ["shared", "own"])
 def test_second_machine_is_refused_with_the_name_of_the_first(lease, locks):
     server = lease.server_pid()

@@ -13,8 +13,6 @@ from agentbook.book.monitoring.metrics import HALTS, MetricsReader
 from agentbook.book.proofs import keys
 from agentbook.durable.runs.run_index import unfinished_runs
 
-pytestmark = pytest.mark.rule("an-unknown-outcome-stays-pending")
-
 
 @pytest.fixture
 def bank():
@@ -69,6 +67,7 @@ def alarms(book, metrics):
 
 
 @pytest.mark.anyio
+@pytest.mark.rule("an-unknown-outcome-stays-pending")
 @pytest.mark.parametrize("route", ["agent", "conversation", "sub-agent", "workflow", "block", "cancel", "fail"])
 async def test_call_is_listed_until_it_is_resolved_and_nothing_runs_again(book, bank, route, tmp_path):
     run = await lose_refund(book, bank, route)
