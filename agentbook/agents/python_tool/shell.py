@@ -146,7 +146,7 @@ class Shell(InteractiveShell):
         self.user_ns["_exit_code"] = status
         PathFinder.invalidate_caches()  # the command may have installed a package
         if status:
-            print(f"The command exited with status {status}.")  # noqa: T201
+            print(f"The command exited with status {status}.")  # noqa: T201 - the model reads this output
 
 
 class RunFiles:

@@ -53,7 +53,7 @@ def started_calls(fold: Fold) -> list[PastCall]:
 
 
 def is_unresolved(call: Call) -> bool:
-    """Return whether a call may have had an effect that nobody has confirmed. A copy or a duplicate has had none."""
+    """Return whether an executed unsafe call has an unknown outcome. A copy or a duplicate was not executed."""
     if not call.outcome_unknown:
         return False
     start = start_of(call)

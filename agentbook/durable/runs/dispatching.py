@@ -54,9 +54,6 @@ async def ensure(connection: Connection, versioned: Versioned, *, new: bool = Fa
         if run.status != "completed":
             async for child in cancel_children(connection, run):
                 await ensure(connection, child)
-        # A run that was ended from outside may have had a call in flight, and no holder that reports it.
-        if run.parent is None and (run.status != "completed" or run.unknown_steps):
-            await review(connection, run.run)
         await _publish_end(connection, run, new)
     elif run.driver != "parent" and not run.suspended:
         # Settle before dispatching: the next holder treats any input that is not done as not yet placed.
@@ -120,6 +117,10 @@ async def _publish_end(connection: Connection, run: RunSnapshot, new: bool) -> N
             return
         if run.status == "completed":
             await publish_missing_event(connection, run)
+    # A run that was ended from outside may have had a call in flight, and no holder that reports it. Reading its
+    # journals must not delay the signal above. It precedes the event, so that the repair repeats it after a crash.
+    if run.parent is None and (run.status != "completed" or run.unknown_steps):
+        await review(connection, run.run)
     await store(
         connection,
         connection.names.event(run.run),

@@ -28,7 +28,7 @@ from agentbook.jetstream.client.messages import Target
 from agentbook.jetstream.server.copy_detection import folder_id
 from agentbook.jetstream.server.credentials import Contact
 from agentbook.jetstream.server.folder import Folder, explain, json_object
-from agentbook.jetstream.server.host_note import names_other_host, open_elsewhere, refuse_other_host
+from agentbook.jetstream.server.host_note import names_other_host, other_host_error, refuse_other_host
 from agentbook.jetstream.server.nats_server import end_orphan, find_server
 
 Answer = dict[str, Any]
@@ -241,7 +241,7 @@ def examine(settings: Settings) -> tuple[Status, Target] | None:
             return None
         if time.monotonic() > end:
             if names_other_host(folder):
-                raise open_elsewhere(folder)
+                raise other_host_error(folder)
             raise ServerError(
                 f"Supervisor process {_supervisor_pid(folder)} is not responding. If this persists, kill it by force; "
                 "open books will start a new one."
@@ -352,7 +352,7 @@ def _hold(settings: Settings, folder: Folder) -> tuple[socket.socket, Answer]:
         else:
             _spawn(settings, folder)
     if names_other_host(folder):  # that machine is frozen, and the disk keeps its lock
-        raise open_elsewhere(folder)
+        raise other_host_error(folder)
     raise ServerError(
         f"{folder.path} is in use by another server (supervisor {_supervisor_pid(folder)}) that is not responding: "
         "stop that process",

@@ -60,7 +60,7 @@ class HostNote:
             self._write("wb")
             time.sleep(_RENEW_SECONDS)  # of several hosts that take over together, the last writer wins
         if not self._is_own():
-            raise open_elsewhere(folder)
+            raise other_host_error(folder)
 
     def _renew(self) -> None:
         while not self.is_lost and not self._stopping.wait(_RENEW_SECONDS):
@@ -91,10 +91,10 @@ def refuse_other_host(folder: Folder) -> None:
     """Raise `ServerError` if another machine is renewing the folder's note."""
     # Read the name again, because the change may have been a takeover by this machine.
     if names_other_host(folder) and _is_renewed(folder) and names_other_host(folder):
-        raise open_elsewhere(folder)
+        raise other_host_error(folder)
 
 
-def open_elsewhere(folder: Folder) -> ServerError:
+def other_host_error(folder: Folder) -> ServerError:
     return ServerError(
         f"the book in {folder.path} is open on another machine ({printable(_host_in(folder)) or 'name unknown'}): "
         "close it there, and run `agentbook server down` there. To use one book from several machines, move it to a "
