@@ -61,6 +61,13 @@ class Copier:
             ahead = original.calls[self._ahead]
             if ahead.place in self._sources or ahead.iteration < place.iteration:
                 self._ahead = None
+        self._iteration = place.iteration
+        # Once one of several parallel calls is made again, other calls may follow it than in the original.
+        self._has_lost_places = any(
+            call.overlapped and call.iteration == place.iteration and self._sources.get(call.place) == ""
+            for call in original.calls[: original.point + 1]
+            if call.state != "open"
+        )
 
     @property
     def has_inputs(self) -> bool:
@@ -81,10 +88,10 @@ class Copier:
                 messages.append({**message, "content": codec.Encoded(message["content"])})
         return messages
 
-    def places_of(self, request: str) -> list[str]:
-        """Return the places of the original's requests with this `Role.request`."""
-        equal = self._original.by_signature.get(originals.model_signature("", request), ())
-        return [self._original.calls[index].place for index in equal]
+    def steps_from(self, key: str) -> dict[str, OriginalCall]:
+        """Return the original's steps whose keys in this run would start with `key`, by the rest of their keys."""
+        start = place_of(self._run, "step", key)
+        return {call.place.removeprefix(start): call for call in self._original.calls if call.place.startswith(start)}
 
     def copied_changes(self, key: str) -> dict[str, JsonValue]:
         """Return the arguments that a reviewer replaced in the original's call, if that has answered call `key`."""
@@ -111,6 +118,8 @@ class Copier:
 
         here = self._original.by_place.get(place)
         if here is not None and self._original.calls[here].signature[:2] != signature[:2]:
+            here = None
+        if here is not None and self._is_displaced(signature, here):
             here = None
         index = self._before_point(signature, here)
         found = None if index is None else self._original.calls[index]
@@ -145,17 +154,37 @@ class Copier:
         return originals.tool_signature(call.name, self._redactor.value(codec.encode(call.input)), call.starts_from)
 
     def _before_point(self, signature: Signature, here: int | None) -> int | None:
-        """Match a call up to the point by its place, whatever its arguments and instructions are now."""
-        original = self._original
-        if here is None or here > original.point:
-            return None
-        if original.calls[here].signature == signature or signature[0] != "step":
+        """Match a call up to the point with an equal one, or else by its place if that certainly identifies it.
+
+        Parallel calls are numbered as they arrive, so they may have changed places.
+        """
+        calls = self._original.calls
+        point = self._original.point
+        equal = [index for index in self._equal_in_turn(signature) if not self._used[calls[index].source]]
+        if here is None or here > point:
+            earlier = (index for index in equal if index <= point and self._is_own(index))
+            return None if self._ahead is None or here in equal else next(earlier, None)
+        has_reviewers_arguments = calls[here].changes and not self._has_lost_places
+        if here in equal or has_reviewers_arguments:
             return here
-        # Concurrent steps of one name are numbered as they start, so they may have changed places.
-        for index in original.by_signature.get(signature, ()):
-            if index <= original.point and self._is_left(index):
-                return index
-        return here
+        if equal:
+            index = next(filter(self._is_own, equal), equal[0])
+            return index if index <= point else None
+        if calls[here].overlapped:
+            self._has_lost_places = True
+            return None
+        return None if self._has_lost_places and here != point else here
+
+    def _is_displaced(self, signature: Signature, here: int) -> bool:
+        """Return True for an unedited request whose reply has gone to an edited one, which arrived in its place."""
+        equal = self._equal_in_turn(signature)
+        if signature[0] != "model" or not equal or here in equal:
+            return False
+        return all(self._used[self._original.calls[index].source] for index in equal)
+
+    def _equal_in_turn(self, signature: Signature) -> list[int]:
+        equal = self._original.by_signature.get(signature, ())
+        return [index for index in equal if self._original.calls[index].iteration == self._iteration]
 
     def _after_point(self, signature: Signature) -> OriginalCall | None:
         """Match a call with an equal one. Each answers once and in order, and those of the same journal come first."""
@@ -178,7 +207,7 @@ class Copier:
 
     def _is_early(self) -> bool:
         """Return True if the fork has neither reached its point nor made all calls that precede it."""
-        if self._ahead is None:
+        if self._ahead is None or self._has_lost_places:
             return False
         for index, call in enumerate(self._original.calls[: self._ahead]):
             if call.state != "open" and call.signature[0] != "input" and self._is_left(index):
@@ -201,7 +230,7 @@ def use_of(found: OriginalCall) -> Use:
     elif found.error is not None:
         error = ToolError(found.error.type, found.error.message)
     value = codec.decode(found.value) if found.source == EDITED else codec.Encoded(found.value)
-    return Use(value, error, found.source, found.ended, found.filled())
+    return Use(value, error, found.source, found.ended, found.filled(), overlapped=found.overlapped)
 
 
 def _answered_in_turn(fold: Fold, place: Place) -> dict[str, str]:

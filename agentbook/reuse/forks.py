@@ -160,8 +160,10 @@ def refuse_in_fork(what: str, run: str = "") -> None:
 def ending_note(run: str, fork: Fork, calls: Iterable[Call]) -> str | None:
     """Return a warning about a finished fork that has not tried what its user asked for."""
     if fork.place is not None:
-        if any(fork.place == originals.place_of_call(call) or call.source == EDITED for call in calls):
-            return None
+        for call in calls:
+            needs_value = fork.change and call.kind != "input"
+            if call.source == EDITED or (fork.place == originals.place_of_call(call) and not needs_value):
+                return None
         return f"Fork {run} ended without reaching call {fork.at} of run {fork.of}, so that call was not changed."
     made = [call for call in calls if call.kind in ("model", "tool", "step") and originals.is_answerable(call)]
     if fork.of is None or not all(call.source for call in made):

@@ -5,6 +5,7 @@ The list is stored once, as a large value of the fork, so the original may be pu
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterable, Sequence
 from functools import cached_property
@@ -20,6 +21,7 @@ from agentbook.base.ids import call_key, outside_key, root_of, run_of
 from agentbook.base.state.values import StoredValue
 from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal.approval_requests import changed_arguments, key_of_approval, subject_of_approval
+from agentbook.durable.journal.block_steps import SENT
 from agentbook.durable.journal.records import (
     NOT_COPIED,
     REPORT_FIELDS,
@@ -59,6 +61,7 @@ class OriginalCall(CallReport, BaseModel):
         source: the `Call.source` of a call that it answers, such as ``order-42#2.1``.
         place: see `place_of`.
         ended: the sequence of its outcome.
+        overlapped: True if it is among the `overlapping` calls.
         input: a tool's arguments if they are short, for the card of a call that the fork holds.
         changes: the arguments that a reviewer replaced.
         state: ``open`` if it has no outcome that a fork may use. A sub-agent is open, because it is entered. A question
@@ -73,6 +76,7 @@ class OriginalCall(CallReport, BaseModel):
     iteration: int = 0
     unsafe: bool = False
     ended: int = 0
+    overlapped: bool = False
     state: Literal["known", "unknown", "open"] = "known"
     input: JsonValue = None
     changes: dict[str, JsonValue] = {}
@@ -201,7 +205,9 @@ def original_of(histories: Sequence[History], point: Call | None, value: list[Js
     approvals = {
         subject_of_approval(event.record.id): event.record for event in events if isinstance(event.record, Answer)
     }
+    parallel = overlapping(calls)
     for call, copy in zip(usable, frozen, strict=True):
+        copy.overlapped = not parallel.isdisjoint(_ancestry(call))
         copy.changes = changed_arguments(approvals.get(call.key))
 
     stops: dict[str, OriginalStop] = {}
@@ -214,6 +220,36 @@ def original_of(histories: Sequence[History], point: Call | None, value: list[Js
     claim = next(iter(histories[0].claims.by_id.values()), None)
     keys = "" if claim is None else outside_key(claim.book, f"{claim.run}.")
     return Original(calls=frozen, keys=keys, path=[usable.index(call) for call in path], stops=stops)
+
+
+def overlapping(calls: Sequence[Call]) -> set[Call]:
+    """Return the steps that were in flight beside another one which could have taken their name by arriving first."""
+    steps = {call.key: call for call in calls if call.step is not None}
+    rivals: dict[tuple[object, ...], list[tuple[float, float, Call]]] = {}
+    for key, call in steps.items():
+        first = call.events[0]
+        started = (getattr(first.record, "started_after", None) or first.seq) + 0.5  # between two records
+        role = role_of(call)
+        name = key.rpartition("·")[0] if _first(call, "asked") else key
+        if call.kind == "model" and role and role.form:
+            name = ""  # an adapter numbers all its requests in one series
+            # This record also shows the start of a request that a crash has interrupted.
+            announced = steps.get(re.sub(r"model-(\d+)$", rf"{SENT}\1", key))
+            if announced is not None:
+                started = min(started, announced.events[0].seq)
+        ended = call.end.seq if call.end else math.inf
+        rivals.setdefault((call.run, call.iteration, name), []).append((started, ended, call))
+
+    found = {call for call in steps.values() if _first(call, "overlapped")}
+    for spans in rivals.values():
+        spans.sort(key=lambda span: span[0])
+        _, busy_until, busy = spans[0]
+        for started, ended, call in spans[1:]:
+            if started < busy_until:
+                found.update((call, busy))
+            if ended > busy_until:
+                busy_until, busy = ended, call
+    return found
 
 
 def _usable(calls: Sequence[Call], path: Sequence[Call]) -> list[Call]:

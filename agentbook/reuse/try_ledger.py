@@ -445,6 +445,7 @@ class LedgerBuilder:
         approvals = {subject_of_approval(call.key): call for call in calls if call.kind == "question"}
         last_replies = {(item.call.run, item.call.key): item.call for item in made if item.kind == "reply"}
         asking = asking_calls(calls)
+        parallel = originals.overlapping(calls)
         for item in made:
             call = item.call
             source = source_of(call)
@@ -455,6 +456,7 @@ class LedgerBuilder:
             if item.kind == "reply" and last_replies[call.run, call.key] is not call:
                 continue  # the turn was started again, to get another reply
             entry = _entry_of(item, approvals.get(call.key))
+            entry.overlapped = call in parallel
             entry.has_asked = item.kind == "read" and call in asking
             entry.unused_for = 0 if _may_drop(entry, call) else None
             if item.replaces is not None:

@@ -27,8 +27,8 @@ from agentbook import OutcomeUnknown, ToolCall, ToolError
 from agentbook.adapters import api
 from agentbook.adapters.api import AdapterCall, AdapterResult, RunningCall, as_json
 from agentbook.adapters.pydantic_ai.harness import with_known_options
+from agentbook.adapters.pydantic_ai.lost_types import is_table_or_picture, typed_fields
 from agentbook.adapters.pydantic_ai.messages import FILES, plain_images, restore_plain_images
-from agentbook.adapters.pydantic_ai.unstored_state import is_table_or_picture, typed_fields
 from agentbook.models.interop import content_of
 
 UNNAMED_SERVER = "mcp-server"

@@ -27,7 +27,7 @@ from agentbook.durable.journal.records import StepValue
 from agentbook.durable.journal.state_fold import NO_STATE, applied, changes_between, identity_of
 
 _NOT_ITS_RUN = (
-    "only an agent with a run of its own has them, and not one in a workflow, a book.run block, a hook or a tool. "
+    "only an agent with a run of its own has them, and not one in a hook or a tool. "
     "Give the agent its own run id, or start it with book.start(…)."
 )
 

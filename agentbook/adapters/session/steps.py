@@ -98,7 +98,7 @@ class SessionSteps:
     therefore goes to the run's loop, and its function comes back to `loop`.
 
     Attributes:
-        block: the block through which the caller holds the run; None in a workflow.
+        block: the block through which the caller holds the run; None on a worker.
         loop: the event loop that opened the session.
         replied_seq: the sequence of the last reply that an earlier execution recorded. The model has seen the errors
             before it, so a replay raises them again instead of retrying.
@@ -189,7 +189,7 @@ class SessionSteps:
         return await self.safe_step(name, partial(asyncio.sleep, 0, value), operation="")
 
     async def ask(self, id_: str, prompt: str, schema: object, **approval: Any) -> Answer:
-        """Wait for the answer to a question. Outside of workflows, prompt the caller's user meanwhile."""
+        """Wait for the answer to a question. If the caller holds the run, prompt its user meanwhile."""
         ask = partial(self.run.waits.ask, id_, prompt, schema, raw=True, **approval)
         if self.block is None:
             return cast("Answer", await ask())

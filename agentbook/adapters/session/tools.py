@@ -239,11 +239,9 @@ class SessionTools:
             if step + UNSEEN not in self._run.facts.steps and follows(asked_in):
                 await self._steps.perform(step + UNSEEN, as_steps.constant(None))
 
-    async def check_replayed(self, instead: AdapterCall | None) -> None:
+    async def check_replayed(self) -> None:
         """Raise `StepMismatch` if a recorded unsafe call is unmatched. Call it on the run's loop."""
         for marker in self._run.execution.unmatched.relevant_to(self._run.journal.writer, "", None):
             if self._names.owns(marker.name) and marker.role is not None and marker.role.kind == "tool":
-                redact = self._steps.redactor.value
-                new = call_text(instead.name, redact(as_json(instead.input))) if instead else ""
                 recorded = call_text(marker.role.name, marker.input)
-                raise mismatches.mismatch_of_tool(self._run.id, marker.name, recorded, new)
+                raise mismatches.mismatch_of_tool(self._run.id, marker.name, recorded, "continues without calling it")

@@ -13,14 +13,26 @@ SET_ORDER = "A set's order differs in each process: loop over sorted(…)."
 
 
 def mismatch_of_tool(run: str, step: str, recorded: str, instead: str) -> StepMismatch:
-    """Build the error for a tool call that a replay has not made. `recorded` and `instead` are `call_text`s."""
-    what = f"this code calls {instead:.200} instead" if instead else "this code continues without calling it"
+    """Build the error for a tool call that a replay has not made. `instead` says what the code does."""
     lines = [
-        f"{recorded:.200} is recorded, and {what}.",
+        f"{recorded:.200} is recorded, and this code {instead}.",
         "Nothing was started, because that might do the same work twice.",
         *_how_to_remove(run, step),
     ]
     return StepMismatch("\n".join(lines), step, "")
+
+
+def mismatch_of_model(run: str, step: NamedStep, model: str) -> StepMismatch:
+    """Build the error for a call of `run.agent` that equals the recorded `step` in all but its model."""
+    assert step.marker is not None, "an agent has an intent"
+    name = step.marker.name
+    lines = [
+        f"Step {name!r} has given this input to the model {step.marker.model}, and this code asks {model}.",
+        "The agent was not started again. Restore the model, and resume the run or run the cell again.",
+        f"To keep what is recorded: {handle_code(run)}.override('renamed', {name!r}, {step.asked!r})",
+        "To ask several models, give each call a name of its own. Each agent then has its own effects.",
+    ]
+    return StepMismatch("\n".join(lines), name, step.asked)
 
 
 def mismatch(

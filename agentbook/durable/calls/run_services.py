@@ -22,6 +22,9 @@ class AgentLike(Protocol):
     def name(self) -> str: ...
 
     @property
+    def model_name(self) -> str: ...
+
+    @property
     def returns(self) -> object: ...
 
     @property

@@ -636,9 +636,15 @@ class NamedStep:
             return self.resolution is None or self.final_record is not None
         return self.error.outcome != "not_started"
 
+    def has_other_model(self, model: str) -> bool:
+        """Return True if the step's agent has started with another model. After an error, any model may continue."""
+        if self.marker is None or self.renamed or not (self.value or self.open_child):
+            return False
+        return self.marker.model not in ("", model)
+
     @property
     def invokes_adapter(self) -> bool:
-        """True for the unsafe step that holds the prompt of an adapter's agent. Its calls are the steps below it."""
+        """True for the step with which version 0.1.0 began an adapter's agent as one part of a workflow or block."""
         if self.marker is None:
             return False
         role = self.marker.role

@@ -511,12 +511,14 @@ class _StepRecord(_Named, frozen=True):
             a field.
         approved: the digest of the arguments that a step ran with, if its approval changed them.
         replaces: the sequence of a safe step's earlier value, if a cell has executed the step again with edited code.
+        overlapped: True for the copy of a call that overlapped another. Copies end too soon to show that themselves.
     """
 
     parallel: str | None = None
     classes: dict[str, list[str]] | None = None
     approved: str | None = None
     replaces: int | None = None
+    overlapped: bool = False
 
 
 class StepAttempt(_StepRecord, frozen=True):
@@ -532,6 +534,7 @@ class StepAttempt(_StepRecord, frozen=True):
         beside: a step or question that the cell was still waiting for. Its replay would answer at once, and so might
             lead the cell past this step.
         child: the id of the sub-agent that this step runs. It has its own journal, so resuming the step is `safe`.
+        model: the name of that agent's model, if it has one. Version 0.1.0 did not store it.
         within: the enclosing sagas other than `saga`. Their rollbacks also cover this step.
         input: the arguments, if the step's `role` is a tool call.
         reconciles: True if the step has a reconciler. Only views read it.
@@ -548,6 +551,7 @@ class StepAttempt(_StepRecord, frozen=True):
     function: str | None = None
     beside: str | None = None
     child: str | None = None
+    model: str = ""
     saga: str | None = None
     within: list[str] | None = None
     role: Role | None = None

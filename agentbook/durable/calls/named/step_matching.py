@@ -165,6 +165,11 @@ class StepMatcher:
             position = execution.counts.get(counter, 0)
         elif names:
             position = len(self._spent(call, names, task))
+        if call.agent is not None and counter is not None:
+            # Parallel calls that differ only in their models may arrive in another order.
+            steps = self._named.facts.steps
+            other = {name for name in names if name in steps and steps[name].has_other_model(call.agent.model_name)}
+            names[position:] = sorted(names[position:], key=other.__contains__)
         if position < len(names):
             name = names[position]
             self._check_reuse(call, name, task)

@@ -252,6 +252,7 @@ class WorkflowContext:
         Raises:
             ConfigError: An argument is invalid. Nothing was written.
             RunFailed: The child run has failed.
+            StepMismatch: In a block, if an equal call has used another model. A workflow halts instead.
             Exception: Whatever the agent raised, such as `ModelError`. A retry continues it where it stopped.
             ResumeHalt, RunHalted: The child is halted. Raised only in a ``book.run`` block; a workflow waits.
         """

@@ -289,9 +289,10 @@ class MatchedSteps:
             after ``asyncio.wait([quote], timeout=1)``, it may have been chosen because `quote` was late.
         runs: the step that records the start of each other run, by the id of that run. If the wait for
             ``book.start(child)`` times out, that step counts as abandoned.
+        agents: in a tool, the fingerprint of the prompt of each adapter's agent that it has begun, by step.
     """
 
-    __slots__ = ("awaited", "finished", "first_callers", "objects", "requests", "runs")
+    __slots__ = ("agents", "awaited", "finished", "first_callers", "objects", "requests", "runs")
 
     def __init__(self) -> None:
         self.requests: dict[str, StepRequest] = {}
@@ -300,3 +301,4 @@ class MatchedSteps:
         self.finished: dict[str, int] = {}
         self.awaited: dict[str, None] = {}
         self.runs: dict[str, str] = {}
+        self.agents: dict[str, str] = {}
