@@ -98,6 +98,11 @@ class Copier:
         source = self._sources.get(place_of(self._run, "tool", key))
         return self._original.changes_by_source.get(source or "", {})
 
+    def count_replies(self, request: str) -> int:
+        """Count the recorded replies to the request with this `Role.request`."""
+        equal = self._original.by_signature.get(originals.model_signature("", request), ())
+        return sum(self._original.calls[index].state == "known" for index in equal)
+
     def hook_result(self, length: int) -> JsonValue:
         del length
         return None

@@ -42,6 +42,8 @@ class ProviderResources:
 
     async def request(self, method: str, outgoing: Outgoing, work: Work) -> AdapterReply | RequestFailed:
         """Return the recorded outcome of a request, or let `work` send it."""
+        if outgoing.former is not None and await self._journal.is_known(outgoing.former):
+            outgoing = outgoing.former
         if method == "GET":
             outcome = await self._poll(outgoing, work)
         elif method == "POST" and outgoing.request.is_auxiliary:
@@ -54,7 +56,7 @@ class ProviderResources:
 
     async def _poll(self, outgoing: Outgoing, work: Work) -> AdapterReply | RequestFailed:
         """Record only the reply that finds a job finished. A replay then neither waits again, nor waits forever."""
-        if await self._journal.has_reply(outgoing):
+        if await self._journal.is_known(outgoing):
             return await self._journal.request(outgoing, work)
         try:
             reply = await work()

@@ -7,6 +7,7 @@ import ssl
 import uuid
 from contextlib import closing, suppress
 from importlib.util import find_spec
+from pathlib import Path
 
 import aiohttp
 import httpx2
@@ -385,3 +386,62 @@ def test_an_upload_to_gemini_is_identified_by_all_of_its_content(book, provider,
         with gemini_client(provider.url) as client, journaled("r"):
             names.append(client.files.upload(file=io.BytesIO(content), config={"mime_type": "text/plain"}).name)
     assert names[0] == names[1] != names[2]
+
+
+def upload_with(library, url, name, content=b"{}", purpose="batch"):
+    headers = {"anthropic-version": "2023-06-01"}
+    if library is not aiohttp:
+        return library.post(url, data={"purpose": purpose}, files={"file": (name, content)}, headers=headers).json()
+
+    async def post():
+        form = aiohttp.FormData({"purpose": purpose}, quote_fields=False)
+        form.add_field("file", content, filename=name)
+        async with aiohttp.request("POST", url, data=form, headers=headers) as response:
+            return await response.json()
+
+    return asyncio.run(post())
+
+
+@pytest.mark.parametrize("library", [aiohttp, requests, httpx2])
+def test_an_upload_is_identified_by_its_content_extension_and_other_fields(book, provider, library):
+    def upload(*file, **fields):
+        with journaled("r"):
+            return upload_with(library, f"{provider.url}/v1/files", *file, **fields)["number"]
+
+    provider.routes["/v1/files"] = lambda _: {"number": len(provider.asked)}
+    assert [upload(name) for name in ("tmp1.jsonl", "a.b/12.30.jsonl", 'März "1"; 2.jsonl')] == [1, 1, 1]
+    assert [upload("a.other"), upload("a.jsonl", b"[]"), upload("a.jsonl", purpose="evals")] == [2, 3, 4]
+    assert [upload("tmp1"), upload("a.b/tmp2")] == [5, 5]
+    quoted = b'--\r\nContent-Disposition: form-data; name="file"; filename="%d.txt"\r\n\r\n'
+    assert [upload("log.txt", quoted % number) for number in (1, 2)] == [6, 7]
+
+
+def test_a_check_a_try_and_a_fork_repeat_no_upload_and_no_recorded_poll(book, client, provider):
+    def order(message):
+        file = client.files.create(file=(f"{uuid.uuid4()}.jsonl", b"{}"), purpose="batch")
+        batch = client.batches.create(input_file_id=file.id, endpoint=CHAT, completion_window="24h")
+        while batch.status != "completed":
+            batch = client.batches.retrieve(batch.id)
+        return f"{message} {batch.status}"
+
+    provider.routes["/v1/files"] = lambda _: {"id": "file-1"}
+    provider.routes["/v1/batches"] = lambda _: {"id": "batch_1", "status": "validating"}
+    states = iter(["in_progress"])
+    provider.routes["/v1/batches/batch_1"] = lambda _: {"id": "batch_1", "status": next(states, "completed")}
+    for message in ("Job", "Job", "Batch"):
+        run = book.start(FunctionAgent(order), message, cell="order")
+        assert (run.wait(), len(provider.asked)) == (f"{message} completed", 4)
+    assert (run.fork(at=run.calls()[-1]).wait(), len(provider.asked)) == ("Batch completed", 5)
+    with pytest.warns(AgentbookWarning, match="no new call"):
+        assert (run.fork(input="Fork").wait(), len(provider.asked)) == ("Fork completed", 5)
+
+
+def test_an_upload_that_the_first_release_has_journaled_still_matches(book):
+    def upload(_):
+        server = httpx2.MockTransport(lambda _: httpx2.Response(200, json={"id": "file-2"}))
+        client = openai.OpenAI(api_key=KEY, base_url="http://provider/v1", http_client=httpx2.Client(transport=server))
+        return client.files.create(file=("rows.jsonl", b"{}"), purpose="batch").id
+
+    fork = book.fork(Path(__file__).with_name("upload_of_0.1.0.jsonl"), code=FunctionAgent(upload))
+    with pytest.warns(AgentbookWarning, match="no new call"):
+        assert fork.wait() == "file-1"

@@ -492,3 +492,19 @@ def test_the_address_of_a_remote_mcp_server_is_neither_journaled_nor_recorded(bo
     assert "sesame" not in file.read_text("utf-8") + book.get("live").export(tmp_path / "r.jsonl").read_text("utf-8")
     replay(file, provider)
     assert (status("replayed"), provider.asked) == (live, [])
+
+
+def test_an_upload_is_replayed_under_any_name_and_from_a_recording_of_the_first_release(book, provider, client, file):
+    def upload(run, name):
+        with journaled(run):
+            return [client.files.create(file=(name, b"{}"), purpose="batch").id for _ in range(2)]
+
+    provider.routes["/v1/files"] = lambda _: {"id": f"file-{len(provider.asked)}"}
+    ids = upload("first", "rows.jsonl")
+    replay(file, provider)
+    assert upload("renamed", "other.jsonl") == upload("unnamed", ".jsonl") == ids
+    digest = json.loads(file.read_text().splitlines()[-1])["request"]["content"]
+    as_released = "36ed6a42f9f242d12b0f5b8100e3f82e8d6e5fa986eabd9689831385b885d566"
+    file.write_text(file.read_text().replace(digest, as_released))
+    replay(file, provider)
+    assert upload("released", "rows.jsonl") == ids
