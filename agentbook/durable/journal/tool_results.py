@@ -21,14 +21,18 @@ _ERROR_CHARACTERS = 16_384
 _FRAMES = 12
 _GROUP_ERRORS = 3
 
+_CALLER_ADVICE = (
+    "To keep another library's agent on your own thread and event loop, call it yourself: with "
+    "`capabilities=[Durable(ID)]` for Pydantic AI, or else in a `journaled(ID)` block."
+)
 # The messages of asyncio and aiohttp.
 _OTHER_LOOP = re.compile(r"to a different (event )?loop|Timeout context manager should be used inside a task")
 _LOOP_ADVICE = (
     "this code uses a connection, lock or other object that belongs to another event loop. agentbook runs tools, "
-    "steps, models and workflows on its own loop. Create the object inside the tool or step. To share it instead: "
+    "steps, models and workflows on its own loop. Create the object in the function that uses it. To share it: "
     "(1) where you create it, keep `loop = asyncio.get_running_loop()`; (2) in the tool, replace `await query(…)` "
     "with `await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(query(…), loop))`; (3) where you start the "
-    "run, write `await run`, not `run.wait()`. Original error: "
+    f"run, write `await run`, not `run.wait()`. {_CALLER_ADVICE} Original error: "
 )
 # The messages of sqlite3, greenlet, tkinter and signal.
 _OTHER_THREAD = re.compile(
@@ -37,7 +41,8 @@ _OTHER_THREAD = re.compile(
 _THREAD_ADVICE = (
     "this code uses a connection or other object that belongs to another thread. agentbook runs tools and steps in "
     "its own threads, not in the thread of your cell or script. Create the object inside the tool or step. To share "
-    "an SQLite connection instead, open it with `check_same_thread=False` and guard it with a lock. Original error: "
+    "an SQLite connection instead, open it with `check_same_thread=False` and guard it with a lock. "
+    f"{_CALLER_ADVICE} Original error: "
 )
 
 

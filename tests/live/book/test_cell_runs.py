@@ -609,7 +609,7 @@ async def test_using_an_object_of_the_callers_loop_gives_working_advice(book):
     async def as_told():
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(query(), loop))
 
-    with pytest.raises(agentbook.RunHalted, match="run_coroutine_threadsafe"):
+    with pytest.raises(agentbook.RunHalted, match=r"run_coroutine_threadsafe.*Durable\(ID\).*journaled\(ID\)"):
         await book.start(Agent("clerk", model=query), "hi")
     async with book.run("r") as run:
         with pytest.raises(RuntimeError, match="run_coroutine_threadsafe"):

@@ -105,6 +105,27 @@ def test_the_page_of_other_libraries_prints_what_it_says_and_a_replay_sends_noth
         assert (printed.splitlines(), not provider.asked) == (re.findall(r"(?m)^ *#> (.*)", code), is_replay)
 
 
+@pytest.mark.skipif(not os.environ.get("AGENTBOOK_LIBRARIES"), reason="runs in `make soak NAME=libraries`")
+@pytest.mark.parametrize(("page", "function"), [(ANY_LIBRARY, "ask_sdk"), (LIBRARY_CONVERSATIONS, "ask")])
+def test_the_example_of_the_agents_sdk_works_between_plain_calls(page, function, settings, provider, tmp_path):
+    """A plain call leaves an open connection of the kernel's event loop in the SDK's global client."""
+    setup, *examples = (block.code for block in blocks(page, "python"))
+    [example] = [code.partition("print(")[0] for code in examples if "from agents import" in code]
+    plain = "print((await Runner.run(agent, 'Hello.')).final_output)"
+    started = f"print(book.start(agentbook.FunctionAgent({function}), 'Hello.', cell='hello').wait())"
+    provider.say(Answer("Welcome."))
+    variables = {"AGENTBOOK_DIR": str(settings.dir), "AGENTBOOK_NAMESPACE": settings.namespace, **provider.environment}
+    kernel = Kernel(tmp_path, **variables).start()
+    try:
+        assert kernel.execute(f"%load_ext agentbook\nbook = %agentbook up\n{setup}{example}").errors == []
+        for code in (plain, started, plain):
+            cell = kernel.execute(code)
+            assert (cell.errors, "Welcome." in cell.text) == ([], True)
+    finally:
+        kernel.stop()
+    assert len(provider.asked) == 3
+
+
 def test_the_pydantic_ai_agent_answers_in_a_script_a_book_and_a_web_service(settings, provider, tmp_path):
     """The page runs in its own process, because its agent and its implicit book stay open until the process exits."""
     module, *examples = blocks(PYDANTIC_AI, "python")
@@ -113,8 +134,8 @@ def test_the_pydantic_ai_agent_answers_in_a_script_a_book_and_a_web_service(sett
     command = [sys.executable, "-c", "\n".join([*(example.code for example in examples), client])]
     provider.say(*CONVERSATION)
     printed = subprocess.check_output(command, cwd=tmp_path, env=environment(settings), text=True)
-    assert printed == "Order 42 is refunded.\n" + "[42]\n" * 2 + "Order 42 is refunded.\n" * 2
-    assert provider.replies() == [0, 1] * 3  # the service uses the script's run id
+    assert printed == "Order 42 is refunded.\n" * 3
+    assert provider.replies() == [0, 1] * 4
 
 
 def test_the_documented_agent_loop_resumes_after_a_kill_and_reads_a_follow_up(book, tmp_path):
@@ -331,7 +352,7 @@ def test_every_class_that_a_page_mentions_is_public():
 
 def test_no_two_pages_start_a_run_with_the_same_id():
     """A reader follows several pages in one folder, where a second use of an id is refused."""
-    starts = re.compile(r'(?:run_id=|Durable\(|journaled\(|book\.run\()"([^"]+)"')
+    starts = re.compile(r'(?:run_id=|cell=|Durable\(|journaled\(|book\.run\()"([^"]+)"')
     scripts = {page: "".join(block.code for block in blocks(page, "python")) for page in USER_PAGES}
     del scripts["docs/how-to/test.md"]  # its book is temporary
     ids = [run_id for code in scripts.values() for run_id in set(starts.findall(code))]
