@@ -98,9 +98,9 @@ class Copier:
         source = self._sources.get(place_of(self._run, "tool", key))
         return self._original.changes_by_source.get(source or "", {})
 
-    def count_replies(self, request: str) -> int:
-        """Count the recorded replies to the request with this `Role.request`."""
-        equal = self._original.by_signature.get(originals.model_signature("", request), ())
+    def count_replies(self, request: Signature) -> int:
+        """Count the recorded replies to a request."""
+        equal = self._original.by_signature.get(request, ())
         return sum(self._original.calls[index].state == "known" for index in equal)
 
     def hook_result(self, length: int) -> JsonValue:

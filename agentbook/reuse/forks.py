@@ -160,8 +160,9 @@ def refuse_in_fork(what: str, run: str = "") -> None:
 def ending_note(run: str, fork: Fork, calls: Iterable[Call]) -> str | None:
     """Return a warning about a finished fork that has not tried what its user asked for."""
     if fork.place is not None:
+        has_value = fork.change != codec.digest([])
         for call in calls:
-            needs_value = fork.change and call.kind != "input"
+            needs_value = has_value and call.kind != "input"
             if call.source == EDITED or (fork.place == originals.place_of_call(call) and not needs_value):
                 return None
         return f"Fork {run} ended without reaching call {fork.at} of run {fork.of}, so that call was not changed."

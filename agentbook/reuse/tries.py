@@ -29,7 +29,7 @@ from agentbook.models.messages import FINAL_ANSWER
 from agentbook.reuse.call_code import DATA, TurnCode, is_edited
 from agentbook.reuse.copying import DIVERGED, WAITS, Copier, use_of
 from agentbook.reuse.earlier_effects import EarlierEffect, NewEffect, decide_effect
-from agentbook.reuse.originals import OriginalCall, journal_of, model_signature, place_of
+from agentbook.reuse.originals import OriginalCall, Signature, journal_of, place_of
 from agentbook.reuse.rereading import Comparison
 from agentbook.reuse.try_ledger import EFFECTS, EarlierCall, Ledger, Progress, Veto
 
@@ -116,8 +116,8 @@ class TryInterceptor(Copier):
         typed = self._ledger.messages_after.get(after, ())
         return [{**message, "content": codec.Encoded(message["content"])} for message in typed]
 
-    def count_replies(self, request: str) -> int:
-        return len(self._ledger.equal.get(model_signature("", request), ()))
+    def count_replies(self, request: Signature) -> int:
+        return len(self._ledger.equal.get(request, ()))
 
     def note_inputs(self, request_ids: Iterable[str]) -> None:
         self._progress.note_messages(request_ids)
