@@ -44,7 +44,6 @@ _COMMANDS: dict[str, tuple[str, str]] = {
 _GROUPS: dict[str, tuple[dict[str, str], str]] = {
     "control": (
         {
-            "attach": "runs.attach",
             "steer": "runs.steer",
             "inputs": "runs.inputs",
             "withdraw": "runs.withdraw",
@@ -52,21 +51,18 @@ _GROUPS: dict[str, tuple[dict[str, str], str]] = {
             "retry": "runs.retry",
             "override": "runs.override",
             "fail": "runs.fail",
-            "fork": "runs.fork",
             "purge": "runs.purge",
         },
-        "Watch, steer, stop, retry, fork or delete a run.",
+        "Steer, stop, retry or delete a run.",
     ),
     "journal": (
         {
             "show": "runs.show_journal",
-            "calls": "calls.calls",
             "graph": "runs.graph",
-            "compare": "runs.compare",
             "export": "runs.export",
             "check": "runs.check",
         },
-        "Read, compare, export and audit what runs have recorded.",
+        "Read, export and audit what runs have recorded.",
     ),
     "effects": (
         {"list": "runs.effects", "resolve": "runs.resolve_key", "release": "runs.release"},
@@ -106,7 +102,7 @@ class _TakesValues(TyperCommand):
         return super().parse_args(ctx, args)
 
 
-_TAKE_VALUES = ("fork", "steer", "withdraw", "answer", "approve", "deny")
+_TAKE_VALUES = ("steer", "withdraw", "answer", "approve", "deny")
 _OPTIONS: dict[str, dict[str, Any]] = {
     **{name: {"cls": _TakesValues} for name in _TAKE_VALUES},
     # Arguments after ``--`` are passed to JupyterLab.

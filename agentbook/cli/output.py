@@ -29,7 +29,7 @@ from agentbook.book.runtime import code_loading
 from agentbook.jetstream.server.folder import Folder as EmbeddedFolder
 
 BAD_NEWS = 1
-"""Exit code: the command found a problem, such as a damaged journal or a failed run."""
+"""Exit code: the command found a problem, such as a damaged journal."""
 
 NOT_DONE = 2
 """Exit code: the command could not run. The argument parser uses the same code."""

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from contextlib import nullcontext
-from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Literal
@@ -14,16 +12,11 @@ import typer
 from rich.cells import cell_len, set_cell_size
 from rich.progress import track
 
-import agentbook
-from agentbook.base import codec
 from agentbook.base.errors import (
-    Failure,
     FormatVersion,
     JournalError,
     JournalTruncated,
     JournalUnavailable,
-    RunCancelledError,
-    RunHalted,
     UsageError,
 )
 from agentbook.base.notices import one_message, printable
@@ -32,12 +25,9 @@ from agentbook.base.value_lines import lines_of
 from agentbook.book import Book, Run, RunInfo
 from agentbook.book.commands import operations
 from agentbook.book.commands.effects import unsettled_keys
-from agentbook.book.commands.options import ResumeFilters, TypedApproval, TypedFork, TypedOutcome
+from agentbook.book.commands.options import ResumeFilters, TypedApproval, TypedOutcome
 from agentbook.book.commands.typed_answers import TypedText
-from agentbook.book.forks import forking
 from agentbook.book.listings import DEFAULT_LIMIT
-from agentbook.book.live.call_log import showing_calls
-from agentbook.book.reading.export import load
 from agentbook.book.run import execute, next_steps
 from agentbook.book.tries import newest_try
 from agentbook.book.waiting.waiting_reasons import for_this_book
@@ -52,14 +42,12 @@ from agentbook.cli.output import (
     say_lines,
     short_duration,
 )
-from agentbook.cli.worker import one_definition
 from agentbook.durable.journal.records import Commit, Pause, Record
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.status_words import status_word
 from agentbook.views.graph.formats import Direction, Format
 from agentbook.views.timeline.text import legend
 from agentbook.views.untrusted_text import prose, visible, whole
-from agentbook.views.words import FOR_CALLER, LEFT_TO_CALLER, plural, still_waits
+from agentbook.views.words import plural, still_waits
 
 Force = Annotated[bool, typer.Option("--force", help="Take the run over from a live holder, and fence it.")]
 _MIN_CAUSE_WIDTH = 24
@@ -139,33 +127,6 @@ def _traceback(run: Run) -> str | None:
     return None
 
 
-def attach(book: Book, run: RunId, force: Force = False) -> None:
-    """Watch a run until it ends, resuming it if it has no holder. Exit 1 if it fails, halts or is cancelled."""
-    _watch(book.attach(run, force=force))
-
-
-def _watch(handle: Run) -> None:
-    book = handle.book
-    run = handle.id
-    info = handle.info
-    state = f": {LEFT_TO_CALLER}" if info.waiting_for == FOR_CALLER else f" is {status_word(info.status)}"
-    if info.ended is None:
-        state += ". Ctrl-C stops watching, not the run"
-    say(f"run {run}{state}")
-    try:
-        with showing_calls(handle, console):
-            output = handle.wait()
-        say_lines(output)
-    except JournalError:
-        ended = book.core.snapshot_of(run)
-        if ended is None or not ended.finished:
-            raise
-        # The CLI cannot import the class of a typed result.
-        say_lines(book.core.service.call(storage.output_of, book.core.connection, ended, codec.shown))
-    except (Failure, RunHalted, RunCancelledError) as stopped:
-        raise bad_news(stopped) from stopped
-
-
 def resume(
     book: Book,
     runs: Annotated[list[str] | None, typer.Argument(metavar="RUN…", help="One or more run ids.")] = None,
@@ -204,29 +165,6 @@ def resume(
 def retry(run: Run) -> None:
     """Start a new attempt of a run's halted turn."""
     say(execute(run, operations.retry).text)
-
-
-def fork(
-    book: Book,
-    run: Annotated[str, typer.Argument(metavar="RUN", help="A run id, or the file of an exported run.")],
-    code: Annotated[str | None, typer.Option(help="Run the fork here with this code: FILE.py[:NAME].")] = None,
-    trusted: Annotated[bool, typer.Option("--trusted", help="Load a file's pickles and modules.")] = False,
-    *,
-    options: TypedFork,
-) -> None:
-    """Repeat a run with a change. New tool calls and steps wait for approvals. Without --code, a worker runs it."""
-    if re.fullmatch(r"[\w~-]+", run):
-        original = run
-        name = book.get(run).info.type
-    else:
-        original = load(run)
-        name = original.info.type
-    definition = one_definition(code, name) if code else code
-    change = replace(options.change(definition), trusted=trusted)
-    result = book.core.service.call(forking.fork, book.core, original, change, elsewhere=True)
-    say(result.text)
-    if code is not None:
-        _watch(Run(book, result.value[0], is_fork=True))  # a fork's handle reports held calls even without a terminal
 
 
 def override(
@@ -303,14 +241,6 @@ def graph(
 ) -> None:
     """Print the graph of a run's recorded calls. A graph of more than 40 nodes is folded by default."""
     say_lines(run.graph(folded=folded, direction=direction).to_format(form))
-
-
-def compare(
-    book: Book, runs: Annotated[list[str], typer.Argument(metavar="RUN...", help="Run ids, or exported files.")]
-) -> None:
-    """Show where runs diverge. Each run is compared with the first."""
-    compared = [agentbook.load(run) if Path(run).is_file() else book.get(run) for run in runs]
-    say_lines(agentbook.compare(*compared))
 
 
 def export(

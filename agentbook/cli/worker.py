@@ -226,21 +226,3 @@ def close(book: Book, stops: Stops) -> None:
             "outcomes."
         )
         raise typer.Exit(BAD_NEWS)
-
-
-def one_definition(place: str, name: str) -> Runnable:
-    """Return the variable that ``SOURCE:VARIABLE`` refers to, or else the definition in ``SOURCE`` with this name."""
-    source, _, variable = place.rpartition(":")
-    if not variable.isidentifier() or not source:
-        source = place
-        variable = ""
-    declared = declared_in(load_source(source))
-    if variable:
-        found = {runnable for held_by, runnable in declared.items() if held_by == variable}
-    else:
-        found = {runnable for runnable in declared.values() if runnable.name == name}
-    if len(found) != 1:
-        raise ConfigError(
-            f"Cannot tell which code {place} means. Use {source}:NAME with one of: {', '.join(declared)}."
-        )
-    return found.pop()

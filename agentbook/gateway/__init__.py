@@ -14,7 +14,7 @@ __all__ = ["app"]
 
 def require_extra() -> None:
     """Raise `MissingExtra` unless the web server's packages are installed. Only `tokens` works without them."""
-    if not all(map(find_spec, ("ag_ui", "fastapi", "mcp", "prometheus_client", "uvicorn"))):
+    if not all(map(find_spec, ("ag_ui", "fastapi", "prometheus_client", "uvicorn"))):
         raise MissingExtra("serving a book over HTTP", "serve")
 
 

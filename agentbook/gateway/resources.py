@@ -1,4 +1,4 @@
-"""The resources shared by the API, AG-UI and MCP: runs, inputs and journals. Callers check authorization.
+"""The resources shared by the API and AG-UI: runs, inputs and journals. Callers check authorization.
 
 Values arrive as JSON and leave through `codec.plain`, so no request can name a class.
 """
@@ -51,7 +51,7 @@ async def start(book: Book, request: bodies.StartRequest, *, typed: bool = False
     """Start a run as `Book.start` does. Return False if it already existed.
 
     Args:
-        typed: A person or an assistant typed the input, so a string that a workflow rejects is read as JSON.
+        typed: A user typed the input, so a string that a workflow rejects is read as JSON.
     """
     run_input = request.input
     flow = book.core.worker.known.registered.get(request.agent)

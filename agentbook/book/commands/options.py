@@ -102,7 +102,7 @@ class ResumeFilters(NewLimits):
 
 
 class TypedFork(Options):
-    """The options of ``agentbook control fork`` and ``%fork``."""
+    """The options of ``%fork``."""
 
     id: str | None = _option("The fork's id. The same command with it resumes the fork.")
     at: str | None = _option("The position, key or name of the call at which to fork.", "CALL")

@@ -118,8 +118,8 @@ class CallTable:
     """One reading of the calls that match a filter."""
 
     def __init__(self, runtime: Runtime, wanted: CallFilter, *, values: bool, progress: bool) -> None:
-        self.columns = ("root", "agent", *call_rows.columns(values=values), "batch", "fork")
-        self.unreadable: dict[str, JournalError] = {}
+        self._columns = ("root", "agent", *call_rows.columns(values=values), "batch", "fork")
+        self._unreadable: dict[str, JournalError] = {}
         self._runtime = runtime
         self._wanted = wanted
         self._values = values
@@ -135,7 +135,7 @@ class CallTable:
         with system.collecting_garbage_rarely():
             rows = dict(self.rows_by_run())
             ordered = sorted(rows, key=lambda run: (self._roots[run].created, run))
-            return call_rows.frame_of(chain.from_iterable(map(rows.pop, ordered)), self.columns)
+            return call_rows.frame_of(chain.from_iterable(map(rows.pop, ordered)), self._columns)
 
     def rows_by_run(self) -> Iterator[tuple[str, list[Row]]]:
         """Yield the id and the rows of each root run as soon as it has been read. Warn of unreadable runs."""
@@ -144,7 +144,7 @@ class CallTable:
             trees = self._select(scan)
             for done, (tree, messages) in enumerate(scan.read(trees), 1):
                 rows: list[Row] = []
-                with storage.unless_unreadable(tree.root, self.unreadable):
+                with storage.unless_unreadable(tree.root, self._unreadable):
                     rows = self._rows(tree.root, messages or scan.read_alone(tree))
                 self._free_histories()
                 report("Reading calls", done, len(trees))
@@ -154,9 +154,9 @@ class CallTable:
         if trees and tool is not None and tool not in self._tools:
             # An empty table of failed calls would otherwise read as good news.
             warn(f"No selected run has called {tool!r:.80}, so the table is empty. Check the name.")
-        if self.unreadable:
-            run, error = next(iter(self.unreadable.items()))
-            warn(f"The table omits {plural(len(self.unreadable), 'unreadable run')}. Run {run}: {error}")
+        if self._unreadable:
+            run, error = next(iter(self._unreadable.items()))
+            warn(f"The table omits {plural(len(self._unreadable), 'unreadable run')}. Run {run}: {error}")
 
     def _select(self, scan: JournalScan) -> list[JournalTree]:
         self._runtime.service.call(self._read_snapshots, scan)
@@ -166,7 +166,7 @@ class CallTable:
     async def _read_snapshots(self, scan: JournalScan) -> None:
         async for stored in storage.saves(self._runtime.connection):
             run = stored.subject.rpartition(".")[2]
-            with storage.unless_unreadable(run, self.unreadable):
+            with storage.unless_unreadable(run, self._unreadable):
                 self._add_run(storage.decode_snapshot(stored.data, run), scan)
 
     def _add_run(self, run: RunSnapshot, scan: JournalScan) -> None:

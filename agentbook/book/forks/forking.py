@@ -275,8 +275,7 @@ def _values_to_copy(file: LoadedRun, frozen: Original) -> Iterator[tuple[str, Ca
 
 def _needs_trust(file: LoadedRun, reason: str) -> UsageError:
     return UsageError(
-        f"Cannot fork the file of run {file.id}: {reason} If you trust the file's author, pass trusted=True (in a "
-        "shell, --trusted)."
+        f"Cannot fork the file of run {file.id}: {reason} If you trust the file's author, pass trusted=True."
     )
 
 

@@ -1,15 +1,10 @@
 """`book.calls()` has the rows of `run.calls()` for every kind of run, and the CLI exports them."""
 
-import csv
-import io
-import json
 from datetime import timedelta
 
 import pandas as pd
 import pytest
-from support.commands import run_agentbook
 from support.deadlines import DEADLINE
-from support.processes import environment
 
 from agentbook import (
     Agent,
@@ -185,21 +180,3 @@ def test_an_unreadable_run_is_omitted_with_a_warning(book):
     with pytest.warns(AgentbookWarning, match="omits 1 unreadable run. Run damaged"):
         assert set(book.calls()["root"]) == {"sound"}
     book.core.service.call(connection.purge, RUNS, connection.names.run("damaged"))  # it would fail the audit
-
-
-def test_the_cli_exports_inert_csv_and_exact_json(book):
-    hostile = "=1+1\x1b[2J"
-    finished(book, clerk, hostile, "order")
-
-    def calls(*arguments):
-        return run_agentbook(
-            "journal", "calls", "--tool", "refund", "--values", *arguments, env=environment(book.settings)
-        )
-
-    [row] = csv.DictReader(io.StringIO(calls().stdout))
-    assert list(row) == list(book.calls(values=True))
-    assert row["output"] == r"'=1+1\x1b[2J"
-    [fields] = json.loads(calls("--json").stdout)
-    assert fields["output"] == hostile
-    assert json.loads(calls("--json", "--until", "1d").stdout) == []
-    assert "omit RUN" in calls("order").stderr

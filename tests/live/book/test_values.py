@@ -274,8 +274,7 @@ def test_a_terminal_shows_typed_values_without_their_classes(book, order_class, 
     monkeypatch.setenv("AGENTBOOK_NAMESPACE", book.settings.namespace)
     monkeypatch.setenv("AGENTBOOK_DURABILITY", book.settings.durability)
     monkeypatch.setenv("AGENTBOOK_DIR", str(book.settings.dir))
-    for command in ("attach", "inputs"):
-        assert "number" in CliRunner().invoke(app, ["control", command, "r"]).output
+    assert "number" in CliRunner().invoke(app, ["control", "inputs", "r"]).output
 
 
 SHOP = """
@@ -441,7 +440,7 @@ def test_printed_run_data_cannot_control_a_terminal_or_forge_a_line(book):
     ]
     shown += [*book.pending(), *(each._repr_mimebundle_()["text/plain"] for each in (book.runs(), book.pending()))]
     trip.cancel(hostile)
-    shown += [typed("control", "attach", trip.id), *asyncio.run(streamed(trip))]
+    shown += [typed("show", trip.id), *asyncio.run(streamed(trip))]
     lines = [line for each in shown for line in str(each).split("\n")]
     assert [line for line in lines if not line.isprintable() or line.startswith("FORGED")] == []
     assert json.loads(listed)[0]["prompt"] == hostile

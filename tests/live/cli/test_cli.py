@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 import re
-import signal
 import subprocess
 import sys
 import threading
@@ -313,28 +312,12 @@ def test_journal_check_fails_a_broken_journal_and_shows_the_records(new_book, ag
     assert "head present" in {violation["rule"] for violation in report["violations"]}
 
 
-def test_calls_lists_the_calls_and_shows_the_request_of_one(book, cli):
-    two_turns(book)
-    listed = cli.json("journal", "calls", "r")
-    assert [call["kind"] for call in listed] == [call.kind for call in book.get("r").calls()]
-    last = listed[-1]["position"]
-    request = book.get("r").calls()[-1].request
-    assert cli.json("journal", "calls", "r", last)["request"] == request.model_dump(mode="json")
-    assert str(request) in cli("journal", "calls", "r", last)
-    assert "no call" in cli("journal", "calls", "r", "99", code=2)
-
-
 def test_graph_prints_each_format_and_names_them_if_asked_for_another(book, cli):
     two_turns(book)
     assert "flowchart TB" in cli("journal", "graph", "r")
     assert cli("journal", "graph", "r", "--format", "dot").startswith("digraph")
     assert "<svg" in cli("journal", "graph", "r", "--format", "svg")
     assert "mermaid" in cli("journal", "graph", "r", "--format", "png", code=2)
-
-
-def test_attach_prints_the_answer_of_a_finished_run(book, cli):
-    two_turns(book)
-    assert cli("control", "attach", "r") == f"run r is finished\n{DONE}\n"
 
 
 def test_resolve_names_its_own_options_where_none_or_two_are_given(book, cli):
@@ -350,7 +333,8 @@ def test_failed_run_shows_its_error_and_location(book, cli):
     book.start(Agent("looker", model=model), "hi", run_id="r")
     wait_until(lambda: book.get("r").status == "failed")
     where = f"raised at test_cli.py:{model.__code__.co_firstlineno + 1}, in model: raise Failure"
-    assert f"Failure: down · {where}" in " ".join(cli("control", "attach", "r", code=1).split())
+    with pytest.raises(Failure, match=f"Failure: down · {where}"):
+        book.get("r").wait()
     assert where in cli("show", "r")
 
 
@@ -371,19 +355,6 @@ def test_runs_halted_by_a_bug_show_it_and_resume_together(book, cli):
     told = cli("resume", "a", "b")
     assert [line.partition(":")[0] for line in told.splitlines()] == ["run a", "run b"]
     assert [book.get(run).wait() for run in "ab"] == ["42", "42"]
-
-
-def test_attach_waits_for_a_live_run_and_an_interrupt_leaves_it(book, cli, held):
-    command, given = [*COMMAND, "control", "attach", "r"], environment(cli.settings)
-    piped = subprocess.PIPE
-    with subprocess.Popen(command, env=given, stdout=piped, stderr=piped, text=True) as attached:
-        assert "running" in attached.stdout.readline()
-        attached.send_signal(signal.SIGINT)
-        told = attached.communicate(timeout=DEADLINE)
-    assert attached.returncode == 130, told
-    held.set()
-    assert book.get("r").wait() == DONE
-    assert [record.kind for record in book.get("r").journal()].count("claim") == 2
 
 
 def test_resume_leaves_a_live_run_alone_and_an_ended_one_too(book, cli, held):
@@ -413,14 +384,13 @@ def test_retry_of_a_run_that_is_not_halted_says_so(book, cli):
 def test_cancel_ends_a_run_and_keeps_the_reason(book, cli, held):
     assert "cancelled" in cli("cancel", "r", "--reason", "changed my mind")
     assert book.get("r").status == "cancelled"
-    assert "changed my mind" in cli("control", "attach", "r", code=1)
+    assert "changed my mind" in cli("runs")
 
 
 @pytest.mark.parametrize(
     "command",
     [
         "show",
-        "control attach",
         "resume",
         "control retry",
         "control stop",
@@ -554,33 +524,9 @@ def test_server_commands_use_agentbook_url_unless_dir_is_given(book, tmp_path):
     assert "No book found" in there("runs", "--dir", str(tmp_path), code=2)
 
 
-def test_fork_runs_the_code_of_a_file_and_verify_calls_the_result_an_experiment(book, cli, tmp_path):
+def test_verify_calls_the_result_of_a_fork_an_experiment(book, cli, tmp_path):
     two_turns(book)
-    (code := tmp_path / "other.py").write_text(
-        "from agentbook import Agent, ScriptedModel\nother = Agent('looker', model=ScriptedModel(['-', 'edited']))\n"
-    )
-    assert cli("control", "fork", "r", "--id", "f", "--at", "look", "--value", "7", "--code", f"{code}:other").endswith(
-        "edited\n"
-    )
-    assert book.get("f").calls().find("look").output == 7
+    book.get("r").fork("f", at="look", value=7).wait()
     proof = book.get("f").prove("look").save(tmp_path / "look.tlog-proof")
     statement = cli.json("proof", "verify", str(proof), "--key", book.key())["statement"]
     assert (statement["experiment"], statement["status"]) == (True, "not_executed")
-
-
-def test_fork_reports_a_held_call_without_a_terminal(book, cli, tmp_path):
-    two_turns(book)
-    (code := tmp_path / "other.py").write_text(
-        "from agentbook import Agent, ScriptedModel, ToolCall, tool\n"
-        "@tool(replay='safe')\n"
-        "def mail() -> None: 'Mail.'\n"
-        "other = Agent('looker', model=ScriptedModel([ToolCall('mail', {}), 'mailed']), tools=[mail])\n"
-    )
-    command, errors = [*COMMAND, "control", "fork", "r", "--id", "f", "--code", f"{code}:other"], tmp_path / "errors"
-    with errors.open("w") as stderr:
-        child = subprocess.Popen(command, env=environment(cli.settings), stdout=subprocess.DEVNULL, stderr=stderr)
-    try:
-        wait_until(lambda: "May mail()" in errors.read_text())
-    finally:
-        child.kill()
-        child.wait()

@@ -14,7 +14,7 @@ from support.gateways import serving
 import agentbook
 from agentbook import Agent, ScriptedModel
 from agentbook.base.errors import ConfigError
-from agentbook.gateway import agui, api, app, mcp, page, streams, tokens
+from agentbook.gateway import agui, api, app, page, streams, tokens
 from agentbook.gateway.authorization import check_closed
 from agentbook.gateway.bridge import routes as bridge
 from agentbook.jetstream.client.streams import ACCESS
@@ -23,7 +23,7 @@ from agentbook.jetstream.server import embedded
 MARKUP = "<img src=x onerror=alert(1)>"
 ROUTES = [
     (method, route.path)
-    for topic in (agui, api, bridge, mcp, page, streams)
+    for topic in (agui, api, bridge, page, streams)
     for route in topic.router.routes
     for method in route.methods
 ]
@@ -102,8 +102,6 @@ def test_each_right_opens_its_routes_and_no_others(gateway):
     assert read < talk
     # The required right of these depends on the body.
     assert {path for method, path in read if method != "GET"} == {
-        "/mcp",
-        "/mcp/",
         "/agui/{agent}",
         "/page/runs/{run}/messages",
     }
@@ -197,7 +195,7 @@ def test_mounted_in_another_app_it_serves_the_sites_that_are_named_and_guards_on
         assert stranger.get("/agents/openapi.json").json()["servers"] == [{"url": "/agents"}]
 
 
-@pytest.mark.parametrize("path", ["/runs", "/mcp", "/agui/a", "/tasks/poll", "/page/runs/a/messages"])
+@pytest.mark.parametrize("path", ["/runs", "/agui/a", "/tasks/poll", "/page/runs/a/messages"])
 @pytest.mark.parametrize(("token", "chunked", "status"), [(True, False, 413), (True, True, 413), (False, True, 401)])
 def test_a_body_of_a_gigabyte_is_refused_long_before_its_end(gateway, path, token, chunked, status):
     headers = {"Content-Type": "application/json", "Accept": "application/json, text/event-stream"}

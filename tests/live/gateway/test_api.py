@@ -96,14 +96,10 @@ def test_every_endpoint_limits_the_number_of_json_values(http, gateway):
     many = [0] * 100_001
     started(http, "many", "sizes")
     start = {"run_id": "too-many", "agent": "identity", "input": ['"\\', many]}
-    call = {"jsonrpc": "2.0", "id": 1, "method": "tools/call"}
     answer = {"run_id": "many", "subject": "size/eu", "value": str(many)}
     for path, body in [
         ("/runs", start),
         ("/page/runs/many/messages", {"type": "answer", "id": "1", **answer}),
-        ("/mcp", call | {"method": "ping", "params": {"_meta": {"many": many}}}),
-        ("/mcp", call | {"params": {"name": "start_run", "arguments": start}}),
-        ("/mcp", call | {"params": {"name": "answer_question", "arguments": answer}}),
     ]:
         assert "100,000 values" in gateway.http.post(path, json=body).text[:500], path
     assert http.post("/runs", json=start | {"input": f'"{many}'}).status_code == 201

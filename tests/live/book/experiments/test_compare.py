@@ -2,14 +2,11 @@
 
 import asyncio
 import re
-import subprocess
-import sys
 
 import pandas as pd
 import pytest
 from pydantic import BaseModel
 from support.deadlines import DEADLINE
-from support.processes import environment
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, UsageError, sub_agent, tool, workflow
@@ -210,19 +207,10 @@ def test_anything_but_two_runs_is_refused(book):
             agentbook.compare(*arguments)
 
 
-def test_the_command_compares_a_run_with_a_file(book, agentbook_settings, tmp_path):
+def test_a_run_is_compared_with_a_file(book, tmp_path):
     first, second = ended(book, clerk("Yes.")), ended(book, clerk("No."))
-    command = [
-        sys.executable,
-        "-m",
-        "agentbook",
-        "journal",
-        "compare",
-        first.id,
-        str(second.export(tmp_path / "run.jsonl")),
-    ]
-    done = subprocess.run(command, env=environment(agentbook_settings), capture_output=True, text=True, check=True)
-    assert "+ result: {+No+}." in done.stdout
+    exported = agentbook.load(second.export(tmp_path / "run.jsonl"))
+    assert "+ result: {+No+}." in str(agentbook.compare(first, exported))
 
 
 @pytest.mark.parametrize("kind", [pd.DataFrame, lambda columns: pd.Series(columns["revenue"], name="revenue")])
