@@ -65,7 +65,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from agentbook.base.halt_messages import describe_unknown, halt_message, handle_code, how_to_raise_limit, how_to_resolve
+from agentbook.base.halt_messages import (
+    NEW_ID_REPEATS,
+    describe_unknown,
+    halt_message,
+    handle_code,
+    how_to_raise_limit,
+    how_to_resolve,
+)
 from agentbook.base.notices import how_to_answer, one_message
 
 TYPE_CHECKING = False  # importing `typing` would take most of the time of ``import agentbook``
@@ -604,8 +611,8 @@ class RunFailed(Failure):
         is_child = "~" in run  # its parent chooses its id, and the parent's model may read this message
         if not is_child:
             message += (
-                f" (see run.timeline, or `agentbook show {run}`. To try again, use a new run id; that repeats every "
-                "call, including unsafe ones.)"
+                f" (see run.timeline, or `agentbook show {run}`. If no step was compensated, try again with "
+                f"{handle_code(run)}.fork(at=…, code=…). {NEW_ID_REPEATS})"
             )
         super().__init__(message)
         self.run = run

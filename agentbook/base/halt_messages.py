@@ -17,6 +17,7 @@ EXPIRED_DEADLINE = (
     "Or, if no unsafe call or question has followed the error, rename the timeout to give it a new deadline."
 )
 
+NEW_ID_REPEATS = "A new run id repeats every call, including unsafe ones."
 DETAIL = " · "
 
 WithoutMessages = Literal["stop"] | list[str]

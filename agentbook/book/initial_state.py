@@ -100,7 +100,7 @@ class InitialState:
 
     async def warn_if_unused(self, connection: Connection, run: RunSnapshot) -> None:
         """Warn that an existing run keeps its own values, if some of these differ."""
-        advice = "start a run with another id, or pass cell= instead of run_id="
+        advice = "pass cell= instead of run_id=, with the same id. A new id repeats every call, including unsafe ones"
         if run.origin is not None and run.origin.turn:
             advice = "run its %%turn cell again"
         self.warn_of_changes(run.run, await self._other_names(connection, run), advice)

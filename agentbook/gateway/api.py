@@ -146,7 +146,7 @@ async def resume_run(run: RunId, body: bodies.ResumeRequest, book: TheBook, _: M
         book, run, operations.resume, dict(body), force=body.force, revision=body.revision, remote=True
     )
     if result.value == "ended":
-        raise RunEnded(f"Run {run} has ended and cannot be resumed. Start another one with a new run_id.")
+        raise RunEnded(f"Run {run} has ended and cannot be resumed. A new run_id repeats all of its calls.")
     return await resources.state(book, run)
 
 

@@ -42,7 +42,7 @@ _CODES: dict[type, str] = {
 }
 _HINTS = {
     "run_not_found": "GET /runs lists the runs.",
-    "run_conflict": "Choose another run_id.",
+    "run_conflict": "Repeat the original request. Choose another run_id only for new work.",
     "moved_on": "Read the run again. If the request still applies, send it with the new revision.",
     "inputs_full": "Send the same request again later.",
     "journal_unavailable": "Send the same request again.",

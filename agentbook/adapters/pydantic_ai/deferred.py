@@ -69,13 +69,13 @@ class DeferredCalls:
             if id_ in decisions and recorded.get(name, value) != value:
                 raise OperationRejected(
                     f"Run {run} has continued with another decision about call {id_}, and that decision stands. Pass "
-                    "the same decision, or decide again under a new id.",
+                    "the same decision. Under a new id, approved calls would be made again.",
                     "run_conflict",
                 )
             if recorded.get(name, value) != value:  # not an error: an equal set may look different in another process
                 warn(
                     f"Run {run} has continued with another result for call {id_}. The model's reply to that result is "
-                    "replayed. To ask the model again, use a new id."
+                    "replayed. A new id asks the model again, but also repeats unsafe calls."
                 )
         for call in self._calls:
             if call.id in results:

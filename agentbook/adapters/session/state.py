@@ -162,7 +162,7 @@ class SessionState:
         if call.policy.replay == "unsafe" and self.is_of_other_state(name):
             warn(
                 f"{name} of run {self._run.id} is not repeated, although the variables or files have changed. Its "
-                "result and its changes come from the old ones. To make the call again, use another run id."
+                "result and its changes come from the old ones. Another run id repeats it, and all other effects."
             )
         if step.value.changed:
             self._values = applied(await self._load(), step.value.changed)
@@ -235,4 +235,4 @@ class SessionState:
         return record.role.starts_from if record and record.role else None
 
     def _warn_if_unused(self, given: InitialState, kept: Values) -> None:
-        given.warn_of_changes(self._run.id, changes_between(kept, given.values), "use another run id")
+        given.warn_of_changes(self._run.id, changes_between(kept, given.values), "repeat all calls with a new id")

@@ -1,7 +1,7 @@
 """Tell a waiting script why its run is blocked, and which command unblocks it.
 
 Notices go to the terminal, or to `logging` if there is none. In a notebook, the run's view shows the same information.
-A fork's held call is always a warning: the original ran without that approval, so the caller may not expect it.
+What needs a decision is a warning, so it also appears in redirected output. A fork reports it even in a notebook.
 """
 
 from __future__ import annotations
@@ -81,11 +81,11 @@ async def watch(core: Core, run: str, known: set[str], *, is_fork: bool = False)
             for key in found.keys() & before - known:
                 known.add(key)
                 reason = found[key]
-                is_unexpected = reason.kind == "held" or (is_fork and reason.kind == "pending")
+                needs_user = reason.kind in ("held", "pending")
                 command = f" Run: {for_this_book(core, reason.command)}" if reason.command else ""
                 cell = waiting_cell.get()
                 if cell is None:
-                    notify(log, f"run {run} {reason.text}{command}", warning=is_unexpected)
+                    notify(log, f"run {run} {reason.text}{command}", warning=needs_user)
                 else:
                     cell.show_notice(f"Run {run} {reason.text}{command}\n{_BLOCKED_CARD}")
             before = set(found)

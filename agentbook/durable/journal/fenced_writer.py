@@ -611,7 +611,7 @@ class Writer:
         if stored is None and self.tail:
             raise JournalTruncated(
                 f"The journal of run {self.place.run} is empty, but it had a record {self.tail}: the run was purged "
-                "or the stream was replaced. The run cannot resume safely. Start it under another id."
+                "or the stream was replaced. The run cannot resume safely, and another id would repeat its effects."
             )
         if stored is None or stored.seq <= self.tail:
             return None

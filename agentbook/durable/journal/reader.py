@@ -152,7 +152,7 @@ async def read_fold(
             )
         return Fold()
     if isinstance(decode(tail.data, tail.seq), Purged):
-        raise RunEnded(f"Run {run} was purged. Start it under another id.")
+        raise RunEnded(f"Run {run} was purged. To repeat its work and its effects, use another id.")
     if accepted is not None and tail.seq < accepted:
         raise JournalTruncated(
             f"Journal tail missing: run {run} had reached record {accepted}, but its last record is {tail.seq}. {_LOST}"

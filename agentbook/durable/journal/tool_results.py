@@ -44,6 +44,12 @@ _THREAD_ADVICE = (
     "an SQLite connection instead, open it with `check_same_thread=False` and guard it with a lock. "
     f"{_CALLER_ADVICE} Original error: "
 )
+# The messages of `input()` in Python and in ipykernel.
+_NO_INPUT = re.compile(r"^EOF when reading a line|this frontend does not support input requests")
+_INPUT_ADVICE = (
+    "this code cannot read the keyboard, so use approve= to confirm a call, as in @tool(…, approve=True) or "
+    "journaled_tools(…, approve=[…]), or ask() for a question. Read a password before the run starts. Original error: "
+)
 
 
 def error_info(error: BaseException | str) -> ErrorInfo:
@@ -83,9 +89,12 @@ def _text_and_trace(error: BaseException) -> tuple[str, str]:
 
 
 def sharing_advice(error: BaseException) -> str:
-    """Return advice to prepend to an error caused by using an object of another event loop or thread, otherwise ""."""
+    """Return advice to prepend to an error caused by using the caller's event loop, thread or keyboard, or ""."""
+    modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(error.__traceback__))
+    if isinstance(error, EOFError) and not error.args and "getpass" in modules:  # its error has no message
+        return _INPUT_ADVICE.removesuffix(" Original error: ")
     text = error.args[0] if error.args and not isinstance(error, AgentbookError) else None
-    for pattern, advice in ((_OTHER_LOOP, _LOOP_ADVICE), (_OTHER_THREAD, _THREAD_ADVICE)):
+    for pattern, advice in ((_OTHER_LOOP, _LOOP_ADVICE), (_OTHER_THREAD, _THREAD_ADVICE), (_NO_INPUT, _INPUT_ADVICE)):
         if isinstance(text, str) and pattern.search(text) and advice not in text:
             return advice
     return ""

@@ -94,7 +94,7 @@ async def why_not_start(writer: Writer, key: str, tool: str, *, uses_state: bool
     run = root_of(writer.place.run)
     return (
         f"{tool} was not started: {reason}\nIf you trust the book's author, call book.trust() and then "
-        f"{handle_code(run)}.resume(), or run `agentbook resume {run} --trusted`. Otherwise start a new run."
+        f"{handle_code(run)}.resume(), or run `agentbook resume {run} --trusted`. A new run repeats its effects."
     )
 
 

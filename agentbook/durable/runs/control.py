@@ -13,6 +13,7 @@ from typing import Literal
 
 from agentbook.base.errors import HeldElsewhere, JournalTruncated, OperationRejected, RunEnded, RunHalted, UsageError
 from agentbook.base.failpoints import failpoint
+from agentbook.base.halt_messages import NEW_ID_REPEATS
 from agentbook.base.ids import check_run_id, root_of
 from agentbook.durable.journal.reader import FoldCache, read_fold
 from agentbook.durable.journal.records import Commit, ErrorInfo, Overrun, Pause
@@ -406,7 +407,7 @@ async def retry(connection: Connection, run: str, seen: RunSnapshot | None = Non
         refuse_suspended(current.snapshot)
         snapshot = current.snapshot.shown
         if snapshot.ended:
-            advice = "Starting it under another id repeats all of its calls, including unsafe ones."
+            advice = f"If no step was compensated, try again with fork(at=…). {NEW_ID_REPEATS}"
             raise RunEnded(f"Cannot retry: run {run} is {snapshot.status}. {advice}")
         if snapshot.status != "halted":
             raise OperationRejected(f"Cannot retry: run {run} is {snapshot.status}, not halted.", "not_halted")

@@ -156,6 +156,6 @@ async def _leftover_journal(connection: Connection, snapshot: RunSnapshot) -> Op
         return None
     return OperationRejected(
         f"Run id {snapshot.run} has a journal (record {tail.seq}) but no run: the snapshot was deleted or purged. Use "
-        "another run id, or purge this one.",
+        "another run id, or purge this one. Either repeats the effects that the journal has recorded.",
         "run_conflict",
     )

@@ -4,6 +4,7 @@ import contextvars
 import sys
 import threading
 from contextlib import closing
+from functools import partial, wraps
 from types import ModuleType
 
 import pytest
@@ -11,7 +12,7 @@ from support.library_shop import calls
 from support.providers.script import Answer
 from support.providers.server import ModelServer
 
-from agentbook import ConfigError, RunHalted, UsageError, journaled, journaled_tools
+from agentbook import ConfigError, FunctionAgent, RunHalted, UsageError, journaled, journaled_tools
 
 NOTEBOOK = """
 import agentbook, asyncio, openai
@@ -95,3 +96,34 @@ def test_a_thread_that_is_started_as_advised_is_inside_the_block(book, notebook)
             if thread.name.endswith("(run)"):
                 thread.join()
     assert [call.output for call in book.get("r").calls() if call.kind == "tool"] == ["ada"]
+
+
+def words(question):
+    yield question
+
+
+async def async_words(question):
+    yield question
+
+
+class Speaker:
+    def __call__(self, question):
+        yield question
+
+
+@pytest.mark.parametrize("function", [words, async_words, partial(async_words), Speaker()])
+def test_a_function_that_yields_is_refused(book, function):
+    with pytest.raises(ConfigError, match="must return its answer"):
+        FunctionAgent(function, name="speaker")
+
+    def wrapper(question):
+        return function(question)
+
+    with pytest.raises(RunHalted, match="must return its answer"):
+        book.start(FunctionAgent(wrapper), "Hi.").wait()
+
+
+@pytest.mark.filterwarnings("ignore:No model request")
+def test_a_decorator_may_consume_a_generator(book):
+    joined = wraps(words)(lambda question: "".join(words(question)))
+    assert book.start(FunctionAgent(joined), "Hi.").wait() == "Hi."

@@ -84,7 +84,7 @@ def patient_probes(monkeypatch):
     monkeypatch.setattr(liveness, "SILENCE", NEVER)
 
 
-def test_an_approval_is_reported_once_with_its_command(book, told, waiting, polls):
+def test_an_approval_is_reported_once_with_its_command(book, told, waiting, polls, caplog):
     run = book.start(Agent("payer", model=ScriptedModel([ToolCall("refund", {"cents": 5}), "done"]), tools=[refund]))
     wait_until(lambda: run.status == "waiting")
     waiting(run)
@@ -98,6 +98,7 @@ def test_an_approval_is_reported_once_with_its_command(book, told, waiting, poll
     wait_until(lambda: len(polls) >= 6)
     assert told() == [line]
     run.approve(f"{run.id}.agent.0.1")
+    assert (waiting_reasons.log.name, logging.WARNING, line) in caplog.record_tuples, "it shows without a terminal"
 
 
 @pytest.mark.usefixtures("patient_probes")

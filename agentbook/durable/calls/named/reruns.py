@@ -6,6 +6,7 @@ the result or error is an old one, or that the step did not run, and what to do 
 
 from __future__ import annotations
 
+from agentbook.base.halt_messages import NEW_ID_REPEATS
 from agentbook.durable.calls.named.step_functions import StepCall
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.replay.code_execution import execution_behind
@@ -49,8 +50,11 @@ def warn_of_old_error(journal: TurnJournal, call: StepCall, seq: int, *, has_end
     run = journal.writer.place.run
     step = facts.steps[call.name]
     retry = f"book.get({run!r}).retry({call.asked!r})"
-    if has_ended:
-        advice = "The run has ended, so use a new run id to retry."
+    if has_ended and (facts.failed or step.outcome_unknown):
+        advice = f"The run has ended, so check what it has done before you repeat its work. {NEW_ID_REPEATS}"
+    elif has_ended:
+        retry = f"book.get({run!r}).fork(at={call.name!r})"
+        advice = f"The run has ended. To retry, call {retry} once, and run the block with the fork's id."
     elif not facts.failed.keys().isdisjoint(call.sagas):
         advice = "Its saga was rolled back, so give the saga another name to retry."
     elif step.outcome_unknown:

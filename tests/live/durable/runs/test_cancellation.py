@@ -195,7 +195,7 @@ def test_cancelled_run_cannot_be_resumed_or_retried(book):
     run = book.start(cut_off("works", threading.Event(), threading.Event()))
     run.cancel()
     assert run.resume(force=True) == "ended"
-    with pytest.raises(RunEnded, match=r"another id.*unsafe"):
+    with pytest.raises(RunEnded, match=r"fork.*new run id.*unsafe"):
         run.retry()
     assert run.status == "cancelled"
 
