@@ -42,7 +42,7 @@ class Router:
             _outside_calls.append(text)
             return len(text)
         output.write(text)
-        return self.stream.write(text) if output.in_cell else len(text)
+        return self.stream.write(text) if output.is_shown else len(text)
 
     def writelines(self, lines: Iterable[str]) -> None:
         for line in lines:
@@ -75,7 +75,7 @@ def _format(original: Any, value: object, *args: Any, **options: Any) -> object:
         return bundle.get("text/markdown") or bundle.get("text/plain", "")
 
     output.add(value, picture_or_text)
-    if output.in_cell:
+    if output.is_shown:
         return original(value, *args, **options)
     return {}, {}
 

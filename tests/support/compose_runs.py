@@ -4,7 +4,7 @@ import asyncio
 from contextlib import contextmanager
 
 from agentbook.base import failpoints
-from agentbook.durable.calls.code_modes import IN_CELL, ON_WORKER, WITHIN_TOOL
+from agentbook.cells.runtime import CellRuntime
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.replay.code_tasks import active_task, tracked_task
@@ -12,7 +12,7 @@ from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.journal.records import StepAttempt, StepError, StepValue
 from support.journal_steps import Step
 
-MODES = {"in_place": IN_CELL, "pauses": ON_WORKER, "raises": WITHIN_TOOL}
+RUNTIMES = {"in_place": CellRuntime, "pauses": WorkflowRuntime}
 
 
 class Dies(BaseException):
@@ -91,7 +91,7 @@ class Runs:
         self.journal = await self.step.open(
             iteration, attempt, dispatch=self.dispatch, worker=f"kernel {self.dispatch}"
         )
-        run = WorkflowContext(WorkflowRuntime(self.journal, RunServices(mode=MODES[waiting], **more)))
+        run = WorkflowContext(RUNTIMES[waiting](self.journal, RunServices(**more)))
         self.run = Cells(run) if waiting == "in_place" else run
         return self.run
 

@@ -242,7 +242,7 @@ class Turn:
         reuse = self.task.reuse.interceptors(self.root, writer, self.call_code)
         interceptors = Interceptors(self.root, reuse, is_stopping=is_stopping)
         return JournalServices(
-            host=self.code if services.mode.pauses else None,
+            host=self.code,
             answers=services.answers,
             inside=partial(_tool_context, self.claim, services),
             slots=self.budget.slots,

@@ -17,7 +17,6 @@ from datetime import datetime, timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
 
-from agentbook.agents.worker.cell_run import EndedCell, HeldCell
 from agentbook.base.errors import ConfigError, HeldElsewhere, JournalError, ResumeHalt, RollingBack, RunHalted
 from agentbook.base.ids import check_run_id
 from agentbook.base.notices import notify
@@ -29,13 +28,14 @@ from agentbook.book.runtime.loop_thread import awaited, detached, stop_button
 from agentbook.book.runtime.notebook_origin import here
 from agentbook.book.waiting.enclosing_runs import CellBlock, CellBlockScope, entering_other_run, stopped_waiting
 from agentbook.book.waiting.waiting_reasons import watch
+from agentbook.cells.claims import EndedCell, HeldCell, until_free
+from agentbook.cells.runtime import CellRuntime
 from agentbook.durable.calls.call_policy import DEFAULT_REPLAY, CallPolicy
 from agentbook.durable.calls.named.parallel import Completed
 from agentbook.durable.calls.named.questions_and_sleeps import seconds_of
 from agentbook.durable.calls.named.saga import Saga
 from agentbook.durable.calls.named.step_functions import StepCall, Task, step_call
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
-from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.replay.code_tasks import BlockScope, active_task, code_of
 from agentbook.durable.calls.scopes import RunScope
 from agentbook.durable.calls.step_identity import identity
@@ -43,7 +43,6 @@ from agentbook.durable.journal.effect_ledger import count_releases
 from agentbook.durable.journal.error_locations import remember_user_line, warn
 from agentbook.durable.journal.fold import NamedStep
 from agentbook.durable.journal.records import Mismatch, Replay, timestamp
-from agentbook.durable.runs.control import until_free
 from agentbook.durable.runs.pending import Waiting
 from agentbook.history.stored_calls import advice_with_positions, show_positions
 from agentbook.reuse.forks import ForkScope, refuse_in_fork
@@ -230,7 +229,7 @@ async def handle_event(
         releases = await core.service.acall(count_releases(core.connection, key))
         if releases:
             run = _run_of(f"{key}\0{releases}")  # the earlier run keeps its result
-    event = functools.partial(WorkflowRuntime.handle_event, key=key, fn=fn, args=args, replay=replay, timeout=timeout)
+    event = functools.partial(CellRuntime.handle_event, key=key, fn=fn, args=args, replay=replay, timeout=timeout)
     handle = functools.partial(core.cells.once, run, title, event, takeover=takeover)
     async with entering_other_run(run, is_safe=delivery.replay == "safe"):
         value, step = await _when_free(core, run, handle, f"book.once({title!r}, …, takeover=True)", wait=wait)

@@ -23,14 +23,15 @@ from agentbook.book.runtime.definitions import variables_named
 from agentbook.book.runtime.notebook_origin import here, whose
 from agentbook.book.starting import Starter, check_startable
 from agentbook.book.tries import note_fork
+from agentbook.cells.claims import acquire, first_of_cell
 from agentbook.durable.calls.named.step_functions import in_thread
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.journal import state_store, trust
 from agentbook.durable.journal.payloads import store_value
 from agentbook.durable.journal.records import Redactions
 from agentbook.durable.journal.redaction_notices import redactions_of
-from agentbook.durable.runs import control, idempotent_start, storage
-from agentbook.durable.runs.snapshots import Fork, Origin, RunSnapshot, StepSnapshot, first_of_cell
+from agentbook.durable.runs import idempotent_start, storage
+from agentbook.durable.runs.snapshots import Fork, Origin, RunSnapshot, StepSnapshot
 from agentbook.durable.runs.timers import now_of
 from agentbook.history.calls import Call
 from agentbook.history.run_history import History
@@ -217,7 +218,7 @@ class _NewFork:
         if first.driver != "cell":
             return await self._starter.create(first, started, initial=initial)
         if existing is None:
-            await control.acquire(self._core.connection, first)
+            await acquire(self._core.connection, first)
         else:
             idempotent_start.attachable(existing.snapshot, first)
         return existing is None

@@ -10,23 +10,22 @@ from dataclasses import replace
 from typing import Any, ParamSpec, TypeVar
 from weakref import WeakValueDictionary
 
-from agentbook.agents.worker.cell_run import EndedCell, HeldCell, claim_cell, ended_cell
 from agentbook.agents.worker.event_loops import Loops
 from agentbook.base.errors import Committed, Fenced, RunEnded, Stale
 from agentbook.base.settings import Settings
 from agentbook.book.initial_state import InitialState
 from agentbook.book.proofs.seals import seal_ended
 from agentbook.book.runtime.notebook_origin import warn_if_foreign
-from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
+from agentbook.cells.claims import EndedCell, HeldCell, acquire, claim_cell, ended_cell, first_of_cell, keep_head, leave
+from agentbook.cells.runtime import CellRuntime
 from agentbook.durable.calls.replay.code_execution import CodeExecution
 from agentbook.durable.calls.replay.code_tasks import CodeTask, code_of
 from agentbook.durable.journal.fold import NamedStep
 from agentbook.durable.journal.records import StepRuling
 from agentbook.durable.journal.resolutions import StatedOutcome
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.control import acquire, keep_head, leave
 from agentbook.durable.runs.pending import Waiting
-from agentbook.durable.runs.snapshots import Origin, first_of_cell
+from agentbook.durable.runs.snapshots import Origin
 from agentbook.durable.runs.timers import now_of
 
 log = logging.getLogger(__name__)
@@ -37,7 +36,7 @@ P = ParamSpec("P")
 Handled = tuple[object, NamedStep]
 
 
-Event = Callable[[WorkflowRuntime], Awaitable[Handled]]
+Event = Callable[[CellRuntime], Awaitable[Handled]]
 
 
 class Cells:
@@ -154,7 +153,7 @@ class Cells:
         if run in self.refused:
             self.refused[run] = replace(self.refused[run], mismatch=None)
 
-    async def _under_claim(self, run: str, action: Callable[[WorkflowRuntime], Coroutine[Any, Any, None]]) -> None:
+    async def _under_claim(self, run: str, action: Callable[[CellRuntime], Coroutine[Any, Any, None]]) -> None:
         before = self.held.get(run)
         stored = await storage.load(self._loops.user, run)
         cell = await self.enter(run)

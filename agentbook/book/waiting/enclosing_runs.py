@@ -9,10 +9,10 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
-from agentbook.agents.worker.cell_run import EndedCell, HeldCell
 from agentbook.agents.worker.event_loops import within_run
 from agentbook.book.runtime.cell_runs import as_task
 from agentbook.book.runtime.loop_thread import awaited
+from agentbook.cells.claims import EndedCell, HeldCell
 from agentbook.durable.calls.named.agent_calls import CANCELLED_BY_CELL
 from agentbook.durable.calls.named.other_runs import (
     Wait,

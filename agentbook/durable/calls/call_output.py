@@ -37,7 +37,7 @@ class CallOutput(Scope):
     """Collects the output of one execution of a call, inside a ``with`` block.
 
     Attributes:
-        in_cell: True if a notebook cell is waiting for the call, and so displays its output too.
+        is_shown: True if the output is displayed as well as recorded.
         on_end: functions to call before this call ends, while they can still add output.
         report: the call's fields of `CallReport`, by name, other than its text and its displayed values.
     """
@@ -52,17 +52,17 @@ class CallOutput(Scope):
         "_redactor",
         "_text",
         "_values",
-        "in_cell",
+        "is_shown",
         "on_end",
         "report",
     )
 
     def __init__(
-        self, redactor: Redactor, previews: PreviewPort | None = None, call: int | str = "", *, in_cell: bool = False
+        self, redactor: Redactor, previews: PreviewPort | None = None, call: int | str = "", *, is_shown: bool = False
     ) -> None:
         self._previews = previews
         self._call = call
-        self.in_cell = in_cell
+        self.is_shown = is_shown
         self.report: dict[str, Any] = {}
         self.on_end: list[Callable[[], None]] = []
         self._redactor = redactor

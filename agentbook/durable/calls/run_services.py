@@ -8,7 +8,6 @@ from typing import Protocol, runtime_checkable
 
 from agentbook.base.clock import Clock, SystemClock
 from agentbook.base.settings import Settings
-from agentbook.durable.calls.code_modes import ON_WORKER, CodeMode
 from agentbook.durable.calls.tool_call_types import Answers, no_answers
 from agentbook.durable.journal.records import ErrorInfo, Question
 from agentbook.durable.journal.saga_compensation import RollbackSummary
@@ -88,7 +87,6 @@ class RunServices:
     """The services and options that the holder of a run passes to its `WorkflowRuntime`.
 
     Attributes:
-        mode: how the code waits, halts and retries.
         answers: looks up the answer to a question. `answer_so_far` does so without waiting.
         last_answer: closes a question to further answers, and returns the one that arrived before.
         deliver_early: turns an answer that was kept for a recorded question into its answer.
@@ -99,9 +97,10 @@ class RunServices:
         prefix: prepended to the name of each step, sleep and question: in a tool, its call's key and a slash.
         unsafe_tool: the name of the enclosing unsafe tool, in which waits and unsafe steps are not allowed.
         ended: the run's final status, if it has ended.
+        with_globals: whether the globals that a lambda reads identify its step.
+        shows_output: whether the output of a step is displayed as well as recorded.
     """
 
-    mode: CodeMode = ON_WORKER
     clock: Clock = field(default_factory=SystemClock)
     settings: Settings = field(default_factory=Settings)
     answers: Answers = no_answers
@@ -116,6 +115,8 @@ class RunServices:
     prefix: str = ""
     unsafe_tool: str = ""
     ended: str = ""
+    with_globals: bool = False
+    shows_output: bool = False
 
 
 NO_SERVICES = RunServices()

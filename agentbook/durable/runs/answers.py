@@ -440,26 +440,3 @@ class AnswersFromInputs:
         if stored is None:
             return None
         return await self.so_far(question)
-
-
-class AwaitedAnswers(AnswersFromInputs):
-    """Waits in place for each answer, as a cell does."""
-
-    def __init__(self, connection: Connection, run: str, step: str) -> None:
-        super().__init__(connection, run, step)
-        self._asked: dict[str, Question] = {}
-
-    async def deliver_early(self, question: Question) -> None:
-        self._asked[question.id] = question
-        await super().deliver_early(question)
-
-    async def __call__(self, question: str) -> SubmittedAnswer:
-        subject = self._connection.names.subject("input", self._run, ">")
-        async with self._connection.notices(subject) as noticed:
-            while True:
-                answer = await self.so_far(question)
-                if answer is not None:
-                    return answer
-                await inputs.wait_for_change(noticed)
-                if question in self._asked:
-                    await self.deliver_early(self._asked[question])

@@ -1,4 +1,4 @@
-"""Operations on a run: cancel, stop, resume, retry, fail, change its limits, and hold it from a cell.
+"""Operations on a run: cancel, stop, resume, retry, fail, and change its limits.
 
 Each operation updates the snapshot by compare-and-swap and then calls `ensure` for the effects. On a conflict it
 reloads the snapshot and decides again.
@@ -11,20 +11,19 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Literal
 
-from agentbook.base.errors import HeldElsewhere, JournalTruncated, OperationRejected, RunEnded, RunHalted, UsageError
+from agentbook.base.errors import JournalTruncated, OperationRejected, RunEnded, RunHalted, UsageError
 from agentbook.base.failpoints import failpoint
 from agentbook.base.halt_messages import NEW_ID_REPEATS
-from agentbook.base.ids import check_run_id, root_of
+from agentbook.base.ids import root_of
 from agentbook.durable.journal.reader import FoldCache, read_fold
-from agentbook.durable.journal.records import Commit, ErrorInfo, Overrun, Pause
+from agentbook.durable.journal.records import ErrorInfo, Overrun, Pause
 from agentbook.durable.journal.tool_results import shortened
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.budgets import BUDGET_BOUNDS, Budget
 from agentbook.durable.runs.children import open_children
 from agentbook.durable.runs.dispatching import ensure, halts_of, overrun, raise_at_bound, unknown_calls
-from agentbook.durable.runs.idempotent_start import attachable, refuse_leftover_journal
 from agentbook.durable.runs.inputs import effective_snapshot, queued, waking_input
-from agentbook.durable.runs.liveness import holding_of, living_holder
+from agentbook.durable.runs.liveness import holding_of
 from agentbook.durable.runs.snapshots import Final, RunSnapshot, StopRequest
 from agentbook.durable.runs.storage import Versioned
 from agentbook.durable.runs.timers import arm_timers, now_of
@@ -35,18 +34,12 @@ from agentbook.durable.runs.transitions import (
     finish,
     released,
     schedule_dispatch,
-    waiting,
     with_bounds,
 )
 from agentbook.durable.runs.wake_conditions import MODES
 from agentbook.jetstream.client.connection import Connection
-from agentbook.jetstream.client.outages import be_patient
 
 _NOT_READ_YET = 0.02
-
-_POLL_SECONDS = 0.25
-_MAX_MISSED_POLLS = 8
-"""Consecutive failed checks before a holder counts as dead. Reconnecting after a server restart takes less time."""
 
 Resumed = Literal["ended", "viewing", "dispatched", "halted", "released"]
 
@@ -475,103 +468,3 @@ async def _save_and_wake(connection: Connection, current: Versioned, updated: Ru
             if isinstance(woken, Accepted):
                 saved = await storage.save(connection, woken.snapshot, saved.seq) or saved
     return saved
-
-
-# A run held by a notebook cell is never dispatched to a worker. The cell's book acquires the run by writing its own id
-# into the snapshot with compare-and-swap. Another book checks whether that book is alive before taking over.
-
-
-async def acquire(connection: Connection, first: RunSnapshot, *, takeover: bool = False) -> Versioned:
-    """Create a cell's run, or acquire the existing one for `first.book`. An ended run is returned unchanged.
-
-    Args:
-        takeover: also take the run from a live book, and fence that book.
-
-    Raises:
-        ConfigError: the id is invalid.
-        HeldElsewhere: a live book holds the run.
-        RunHalted: the run is suspended.
-        OperationRejected: (``run_conflict``) the id belongs to a different kind of run.
-        RunEnded: the run with this id was purged.
-    """
-    check_run_id(first.run)
-    while True:
-        current = await storage.load(connection, first.run)
-        if current is None:
-            await refuse_leftover_journal(connection, first)
-            saved = await storage.create(connection, first)
-        else:
-            attachable(current.snapshot, first)
-            if current.snapshot.ended:
-                await ensure(connection, current)
-                return current
-            refuse_suspended(current.snapshot)
-            holder = None
-            if current.snapshot.book != first.book:
-                holder = await living_holder(connection, current.snapshot)
-            if holder is not None and await _committed(connection, current.snapshot):
-                return current
-            if holder is not None and not takeover:
-                raise HeldElsewhere(first.run, holder)
-            taken = schedule_dispatch(current.snapshot, now_of(connection), supersedes=True, forced=holder is not None)
-            taken = taken.model_copy(update={"book": first.book, "finished_at": None})
-            saved = await storage.save(connection, taken, current.seq)
-        if saved is not None:
-            failpoint("after_save")
-            await ensure(connection, saved)
-            return saved
-
-
-async def until_free(connection: Connection, run: str, book: str) -> None:
-    """Wait until a cell's run has ended, or its holder has released it or died."""
-    be_patient()
-    missed = 0
-    while missed < _MAX_MISSED_POLLS:
-        await asyncio.sleep(_POLL_SECONDS)
-        current = await storage.load(connection, run)
-        if current is None or current.snapshot.ended or current.snapshot.book in (None, book):
-            return
-        if await _committed(connection, current.snapshot):
-            return
-        if await living_holder(connection, current.snapshot) is None:
-            missed += 1
-        else:
-            missed = 0
-
-
-async def _committed(connection: Connection, run: RunSnapshot) -> bool:
-    """Return whether a cell's run has its final commit, even if no engine has processed it yet."""
-    step = run.step
-    record = await storage.last_record(connection, run.run, run.step_name)
-    return isinstance(record, Commit) and (record.iteration, record.attempt) == (step.iteration, step.attempt)
-
-
-async def keep_head(connection: Connection, run: str, head: int) -> None:
-    """Save the sequence of the journal's first record, so that truncation can be detected."""
-
-    def with_head(snapshot: RunSnapshot) -> RunSnapshot:
-        if snapshot.step.head is not None:
-            return snapshot
-        return snapshot.with_step(head=head)
-
-    await storage.change(connection, run, with_head)
-
-
-async def leave(connection: Connection, run: str, dispatch: int, pause: int, *, finished: bool = False) -> None:
-    """Release a cell's run after its holder has written a pause. The run waits for the next cell that enters it.
-
-    Args:
-        dispatch: the dispatch under which the run was held. A later dispatch belongs to another book.
-        pause: sequence of the pause record.
-        finished: its block has recorded an answer, so the run is shown as completed until it is entered again.
-    """
-    while current := await storage.load(connection, run):
-        snapshot = current.snapshot
-        if snapshot.ended or snapshot.step.dispatch != dispatch:
-            return
-        paused = waiting(snapshot.with_step(accepted_seq=pause), None, now_of(connection))
-        finished_at = now_of(connection) if finished else None
-        paused = paused.model_copy(update={"book": None, "finished_at": finished_at})
-        if await storage.save(connection, paused, current.seq):
-            failpoint("after_save")
-            return

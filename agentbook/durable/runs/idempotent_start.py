@@ -78,8 +78,6 @@ def attachable(run: RunSnapshot, requested: RunSnapshot) -> None:
         )
     if run.finishes:  # a program that starts the same run treats it as an ordinary one
         requested = requested.model_copy(update={"conversation": True})
-    if requested.driver == "cell" and requested.fork is None:  # a block enters a fork like any other run
-        requested = requested.model_copy(update={"fork": run.fork})
     if same(run.input, requested.input):
         requested = requested.model_copy(update={"input": run.input})
     if _identity(run) != _identity(requested):

@@ -19,10 +19,10 @@ from agentbook import Budget, crashlab, handler
 from agentbook.book.reading.live_facts import at_work
 from agentbook.book.reading.stuck_runs import why_stuck
 from agentbook.book.runtime.code_loading import load_source
+from agentbook.cells.claims import first_of_cell
 from agentbook.cli.app import app
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.engine import Engine
-from agentbook.durable.runs.snapshots import first_of_cell
 
 PLACEHOLDERS = {"VALUE": "blue", "TEXT": "Go on.", "N": "10", "FILE": "stuck_desk.py"}
 

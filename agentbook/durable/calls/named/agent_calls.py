@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 
 from agentbook.base import codec
-from agentbook.base.errors import ConfigError, HaltSignal, LimitReached, Paused, ResumeHalt, RunHalted
-from agentbook.base.ids import outside_key
+from agentbook.base.errors import ConfigError, HaltSignal, Paused, ResumeHalt
 from agentbook.base.wrappers import wrap_foreign
 from agentbook.durable.calls.call_policy import CallPolicy
-from agentbook.durable.calls.code_modes import CodeMode
 from agentbook.durable.calls.named.step_functions import StepCall, step_call
-from agentbook.durable.calls.named.step_matching import take_back
 from agentbook.durable.calls.named.step_tasks import StepOutcome
 from agentbook.durable.calls.named.steps import Steps
 from agentbook.durable.calls.pausing import PauseCoordinator
@@ -19,13 +17,9 @@ from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.calls.replay.code_execution import execution_of
 from agentbook.durable.calls.replay.code_tasks import CodeTask
 from agentbook.durable.calls.run_services import AgentLike
-from agentbook.durable.journal.records import Overrun
 
 CANCELLED_BY_CELL = "cancelled by the cell"
 """The message with which a cell's code cancels a call. The stop button does not use it, and leaves an agent running."""
-
-_POLL = 0.2
-"""Seconds between a cell's checks of whether a waiting agent can continue."""
 
 
 def agent_call(name: str, agent: object, message: object, *, repeat: bool = False) -> StepCall:
@@ -58,12 +52,9 @@ def _agent_signature(agent: str, input: object) -> None:  # noqa: A002 - as in `
 
 
 async def outcome(
-    steps: Steps, pausing: PauseCoordinator, call: StepCall, caller: CodeTask, mode: CodeMode
+    steps: Steps, pausing: PauseCoordinator, call: StepCall, caller: CodeTask, wait: Callable[[Paused], Awaitable[None]]
 ) -> StepOutcome:
-    """Run a call's agent to its end, through all its waits. Call it inside `active_call`.
-
-    Raise `Paused` or `RunHalted` if the agent is blocked in a way that a cell or a tool cannot wait for.
-    """
+    """Run a call's agent to its end, and `wait` whenever it is blocked. Call it inside `active_call`."""
     try:
         step = steps.facts.steps.get(call.name)
         if step is not None and step.final_record is None:
@@ -72,20 +63,9 @@ async def outcome(
             await execution_of(caller).receive(seq)
         while True:
             ended = await steps.run(call)
-            signal = ended.error
-            if not isinstance(signal, Paused):
+            if not isinstance(ended.error, Paused):
                 return ended
-            signals = signal.together or (signal,)
-            halt = next((reason for reason in signals if isinstance(reason, ResumeHalt | HaltSignal)), None)
-            if mode.pauses:
-                await pausing.wait(*signals)
-            elif mode.waits_in_place and halt is None:
-                await asyncio.sleep(_POLL)
-            else:
-                take_back([call], caller)
-                if mode.waits_in_place and halt is not None:
-                    raise _error_for_cell(halt, pausing.journal.writer.book)
-                raise halt or signal
+            await wait(ended.error)
     except asyncio.CancelledError as cancelled:
         if pausing.is_active or (CANCELLED_BY_CELL in cancelled.args and not pausing.journal.stopped):
             # Cancelled by a timeout of the code, or by a failed sibling.
@@ -94,21 +74,7 @@ async def outcome(
         raise
 
 
-def _error_for_cell(halt: ResumeHalt | HaltSignal, book: str) -> ResumeHalt | RunHalted:
-    """Turn a child's signal into an exception for the user. The signal's key lacks the book's id."""
-    if isinstance(halt, ResumeHalt):
-        key = outside_key(book, halt.subject) if halt.key == halt.subject else halt.key
-        return ResumeHalt(
-            halt.run,
-            halt.subject,
-            halt.name,
-            halt.cause,
-            input=halt.input,
-            attempted_at=halt.attempted_at,
-            partial=halt.partial,
-            key=key,
-        )
-    over = halt.over
-    if isinstance(over, Overrun):
-        return LimitReached(halt.run, halt.cause, over.bound, over.limit, over.reached, over.run)
-    return RunHalted(halt.run, halt.cause)
+def halt_in(signal: Paused) -> ResumeHalt | HaltSignal | None:
+    """Return the first of an agent's reasons to wait that needs an operator."""
+    reasons = signal.together or (signal,)
+    return next((reason for reason in reasons if isinstance(reason, ResumeHalt | HaltSignal)), None)

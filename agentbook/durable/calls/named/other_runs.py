@@ -46,7 +46,8 @@ Work = Callable[[], Coroutine[object, object, None]]
 
 Wait = Callable[[], Awaitable[object]]
 
-_NO_VALUE = object()
+NOT_RECORDED = object()
+"""The result of a wait whose step has not kept the value, which is then read from the other run."""
 
 
 async def admit_run(other: str, *, read_only: bool = False) -> None:
@@ -75,7 +76,7 @@ def check_generated_id() -> None:
     """Raise UsageError in a workflow's thread: its start is not recorded, so each replay would start another run."""
     for execution in map(execution_of, _callers()):
         run = runtime_of(execution)
-        if run.journal.execution is execution and not (run.services.mode.has_own_loop or is_on_loop_of(execution)):
+        if run.journal.execution is execution and not is_on_loop_of(execution):
             raise UsageError(
                 f"A thread of run {run.id} cannot start a run without an id, because every replay would start another "
                 "one. Pass run_id=, or start the run inside a step."
@@ -111,18 +112,15 @@ async def recorded_wait(
         inputs: the digest of a batch's rows. A wait for other rows is another step.
         blocks_caller: as `StepCall.blocks_caller`.
     """
-    value: object = _NO_VALUE
-    records_value = not run.services.mode.runs_in_blocks  # another block may wait for a later answer of a conversation
+    value: object = NOT_RECORDED
 
     async def outcome(_: str) -> object:
-        nonlocal value
         try:
-            value = await wait()
+            return await wait()
         except RunHalted as halted:
             if halted.halt is None:
                 raise
             raise halted.halt from None
-        return value if records_value else None
 
     async def in_step() -> None:
         nonlocal value
@@ -131,9 +129,7 @@ async def recorded_wait(
             _wait_name(other), WithRole(_mark_run, Role(kind="internal")), (inputs,), {}, CallPolicy(read_only=True)
         )
         call = call._replace(function=outcome, returns=None, attached=True)
-        recorded = await run.runner.perform(call._replace(waits_for_run=True, blocks_caller=blocks_caller))
-        if records_value:
-            value = recorded
+        value = await run.runner.perform(call._replace(waits_for_run=True, blocks_caller=blocks_caller))
 
     note_outcome(other, is_known=True)
     try:
@@ -141,7 +137,7 @@ async def recorded_wait(
     except ResumeHalt:
         note_outcome(other, is_known=False)
         raise
-    if value is not _NO_VALUE:
+    if value is not NOT_RECORDED:
         return value
     with awaiting_run(other):
         return await wait()
@@ -221,7 +217,7 @@ async def replaying_failure(
         step = run.identify(name, WithRole(fail, Role(kind="internal")), (), {}, CallPolicy(read_only=True))
         await run.runner.perform(step)
 
-    call = step_call(name, fail, (), {}, prefix=run.services.prefix, with_globals=run.services.mode.captures_globals)
+    call = step_call(name, fail, (), {}, prefix=run.services.prefix, with_globals=run.services.with_globals)
     facts = run.facts
     recorded_error = partial(facts.seen_error, call.name, execution.since)
 
@@ -302,12 +298,9 @@ async def _admit_start(task: CodeTask, other: str) -> None:
                 run.id, found.step, OTHER_RUN, abandoned=True, step=run.facts.steps.get(found.step)
             )
 
-    if run.services.mode.has_own_loop:
-        await _on_loop(run, record)
-    elif (run.journal.execution is execution or run.services.prefix) and is_on_loop_of(execution):
-        await record()
-    elif execution.abandoned or execution.refusals.error:
-        await _on_loop(run, refuse_fallback)  # a thread cannot be suspended, and a replay need not repeat its start
+    is_recorded = await run.try_call(execution, record)
+    if not is_recorded and (execution.abandoned or execution.refusals.error):
+        await on_loop(run, refuse_fallback)  # a thread cannot be suspended, and a replay need not repeat its start
 
 
 async def _admit_retry(execution: CodeExecution, call: StepCall) -> None:
@@ -339,11 +332,11 @@ async def as_code_of(run: WorkflowRuntime, work: Work) -> None:
     if running_loop() is run.loop:
         await work()
     else:
-        await _on_loop(run, as_task)
+        await on_loop(run, as_task)
 
 
 @library
-async def _on_loop(run: WorkflowRuntime, work: Work) -> None:
+async def on_loop(run: WorkflowRuntime, work: Work) -> None:
     await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(), run.loop))
 
 
@@ -361,4 +354,4 @@ async def _pin_errors(execution: CodeExecution) -> None:
 
     has_work = execution.cancelled_calls or execution.errors.unpinned(run.facts)
     if has_work and not (run.checks.ended or run.journal.cancelled):
-        await _on_loop(run, record)
+        await on_loop(run, record)

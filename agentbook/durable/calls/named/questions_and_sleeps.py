@@ -25,16 +25,16 @@ from agentbook.base.codec.annotations import holds_secret
 from agentbook.base.codec.scalars import escape_surrogates
 from agentbook.base.codec.schemas import is_compatible_schema
 from agentbook.base.errors import ConfigError, JournalError, QuestionPending, Sleeping, UsageError
-from agentbook.durable.calls.code_modes import WITHIN_TOOL, CodeMode
 from agentbook.durable.calls.gate import CallKind, NewCall, Use
 from agentbook.durable.calls.named.step_functions import StepCall, check_name
 from agentbook.durable.calls.named.step_matching import NameIndex, caller_fields
 from agentbook.durable.calls.pausing import PauseCoordinator, UsageChecks
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
-from agentbook.durable.calls.replay.code_execution import CancelledCall, CodeExecution, execution_of
+from agentbook.durable.calls.replay.code_execution import CodeExecution, execution_of
 from agentbook.durable.calls.replay.code_tasks import CodeTask, logical_time
 from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.calls.scopes import running_tool
+from agentbook.durable.calls.tool_call_types import SubmittedAnswer
 from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.records import Answer, Timer, timestamp
 from agentbook.durable.journal.workflow_records import CodeApproval, Editable, NamedRecords
@@ -174,9 +174,8 @@ class QuestionsAndSleeps:
             return answer if raw else answer_value(answer, schema)
 
     async def _observe_cancellation(self, id_: str, caller: CodeTask, execution: CodeExecution) -> None:
-        self.note_cancelled(caller, id_)
         closed = self._named.facts.closed.get(id_)
-        if self.mode.replays_timers and closed is not None:
+        if closed is not None:
             execution.errors.mark_observed(closed.seq)
             # Keep the order of a replay, in which closing takes no time.
             await execution.receive(closed.seq, closed.at)
@@ -219,7 +218,7 @@ class QuestionsAndSleeps:
             submitted = await self._services.answers(id_)
             if submitted is not None:
                 break
-            if not self.mode.pauses:
+            if not self.can_pause:
                 raise self._pending(id_)
             await self._pausing.wait(self._pending(id_))
         return await self._write(id_, self._named.store_answer(id_, submitted.value, submitted.by, submitted.reason))
@@ -261,15 +260,16 @@ class QuestionsAndSleeps:
         if id_ in facts.answers or id_ in facts.closed or id_ not in facts.questions:
             return facts.answers.get(id_)
         await self._deliver_early(id_)  # the timeout may have fired before the first look
-        if self.mode.replays_timers:
-            submitted = await self._services.last_answer(id_)
-            if submitted is None:
-                await self._named.close_question(id_)
-        else:
-            submitted = await self._services.answer_so_far(id_)  # `pin_cancelled_calls` closes it later
+        submitted = await self._stop_asking(id_)
         if submitted is None:
             return None
         return await self._named.store_answer(id_, submitted.value, submitted.by, submitted.reason)
+
+    async def _stop_asking(self, id_: str) -> SubmittedAnswer | None:
+        submitted = await self._services.last_answer(id_)
+        if submitted is None:
+            await self._named.close_question(id_)
+        return submitted
 
     async def sleep(self, name: str, until: datetime, at: datetime) -> None:
         """Sleep until the recorded wake-up time, or else record `until`. `at` is the current time."""
@@ -310,20 +310,18 @@ class QuestionsAndSleeps:
             await execution.receive(fired.seq, fired.at)
 
     async def _sleep_until(self, timer: Timer, name: str, caller: CodeTask) -> None:
-        """Wait for a timer's wake-up time: in place in a cell, otherwise by pausing the run."""
+        """Pause the run until a timer's wake-up time."""
         instant = wake_instant(timer)
 
         def is_overtaken() -> bool:
             """Return whether a timeout around the sleep has yet to fire, although it was due first."""
             deadlines = map(execution_of(caller).timers.due_for, caller.lineage())
-            return self.mode.pauses and any(due is not None and due < instant for due in deadlines)
+            return self.can_pause and any(due is not None and due < instant for due in deadlines)
 
         while self._services.clock.now() < instant or (self._services.undoing is None and is_overtaken()):
             self._checks.not_rolling_back("sleep", name)
-            if self.mode.pauses:
+            if self.can_pause:
                 await self._pausing.wait(Sleeping(self._journal.writer.place.run, timer.name, timer.wake_at))
-            elif self.mode.waits_in_place:
-                await self._services.clock.wait_until(instant)
             else:
                 raise Sleeping(self._journal.writer.place.run, timer.name, timer.wake_at)
             self._journal.check()
@@ -366,16 +364,12 @@ class QuestionsAndSleeps:
         return index.add(asked, args)
 
     @property
-    def mode(self) -> CodeMode:
-        """The mode of the calling code: that of the run, unless a tool is calling, which cannot pause the run."""
-        in_tool = not self._services.prefix and running_tool(self._journal.writer) is not None
-        mode = self._services.mode
-        return WITHIN_TOOL if in_tool and mode.pauses else mode
+    def can_pause(self) -> bool:
+        """False if a tool calls its handler's own context. Such a call raises its signal, and the turn pauses."""
+        return bool(self._services.prefix) or running_tool(self._journal.writer) is None
 
     def note_cancelled(self, caller: CodeTask, name: str, step: tuple[str, str] | None = None) -> None:
-        """Remember that a cell's call was cancelled. A rerun waits for it again, unless `pin_cancelled_calls` ran."""
-        if not self._services.mode.replays_timers:
-            execution_of(caller).cancelled_calls += (CancelledCall(name, caller, execution_of(caller).clock.age, step),)
+        """Note that a call was cancelled. Nothing is needed where a replay fires the code's own timers again."""
 
     async def pin_cancelled_calls(self, caller: CodeTask) -> None:
         """Record a cell's cancelled calls and close their questions, because the next call may depend on them."""

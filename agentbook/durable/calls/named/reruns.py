@@ -1,7 +1,7 @@
 """What becomes of a call that the journal already knows, when plain Python would have executed it.
 
-An edited safe step of a cell runs again. In every other case **nothing is skipped in silence**: the user learns that
-the result or error is an old one, or that the step did not run, and what to do about it.
+**Nothing is skipped in silence**: the user learns that the result or error is an old one, or that the step did not run,
+and what to do about it.
 """
 
 from __future__ import annotations
@@ -10,33 +10,7 @@ from agentbook.base.halt_messages import NEW_ID_REPEATS
 from agentbook.durable.calls.named.step_functions import StepCall
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.replay.code_execution import execution_behind
-from agentbook.durable.journal.fold import Facts, NamedStep
-from agentbook.durable.journal.records import Question, SkipReason, StepSkipped, StepValue
-
-
-def replaceable_value(call: StepCall, step: NamedStep) -> StepValue | None:
-    """Return the value that an earlier block has recorded for a plain safe step, if the function was edited since."""
-    value = step.value
-    if value is None or call.made_by is None or not call.made_by.changes(value.made_by):
-        return None
-
-    is_in_saga = step.saga or call.saga
-    if call.replay != "safe" or step.marker or is_in_saga:
-        return None
-    if call.attached or value.source:
-        return None
-    is_of_earlier_block = value.seq <= execution_behind(call).earlier.upto
-    return value if is_of_earlier_block else None
-
-
-def call_after(value: StepValue, call: StepCall, facts: Facts) -> str | None:
-    """Describe the last unsafe call or question after `value`. It may depend on that value, which must then stay."""
-    last = execution_behind(call).earlier.last_effect(facts)
-    if last is None or last.seq < value.seq:
-        return None
-    if isinstance(last, Question):
-        return f"the question {last.id!r}"
-    return f"the unsafe step {last.name!r}"
+from agentbook.durable.journal.records import SkipReason, StepSkipped
 
 
 def warn_of_old_error(journal: TurnJournal, call: StepCall, seq: int, *, has_ended: bool) -> None:

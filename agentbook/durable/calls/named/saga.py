@@ -517,9 +517,7 @@ class Sagas:
             return RollbackResult(plan(()), error=paused)
 
     async def _waited_for(self, result: RollbackResult) -> bool:
-        """Pause the run for a blocked rollback. Return True if it may continue, and always False in a cell."""
-        if self.services.mode.waits_in_place:
-            return False
+        """Pause the run for a blocked rollback. Return True if it may continue."""
         if result.halted:
             await self.halt(result.halted, None)
             return True
@@ -528,10 +526,7 @@ class Sagas:
             return True
         if result.error is None or result.failed is None:
             return False
-        signal = compensation_halt(self.id, result.failed, result.error, result.calls)
-        if not self.services.mode.pauses:
-            raise signal from result.error
-        await self.pausing.wait(signal)
+        await self.pausing.wait(compensation_halt(self.id, result.failed, result.error, result.calls))
         return True
 
     async def _over(self, saga: str) -> None:

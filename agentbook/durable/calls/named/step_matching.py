@@ -20,12 +20,11 @@ from collections.abc import Hashable, Iterable, Sequence
 from agentbook.base import codec
 from agentbook.base.codec.changed_classes import Classes, as_of, classes_in
 from agentbook.base.errors import ConfigError
-from agentbook.durable.calls.code_modes import CodeMode
 from agentbook.durable.calls.named.step_functions import StepCall, check_returns, stored_options
 from agentbook.durable.calls.replay.code_execution import CodeExecution, MatchedSteps, StepRequest, execution_of
 from agentbook.durable.calls.replay.code_tasks import CodeTask
 from agentbook.durable.calls.replay.replay_catch_up import may_have_effect
-from agentbook.durable.calls.step_identity import ARGUMENT, identity, is_same
+from agentbook.durable.calls.step_identity import identity, is_same
 from agentbook.durable.journal.workflow_records import Metadata, NamedRecords
 
 
@@ -95,11 +94,6 @@ def _by_number(names: Iterable[str]) -> list[str]:
     return sorted(sorted(names), key=len)
 
 
-def _has_only_objects(call: StepCall) -> bool:
-    names = [f"{ARGUMENT}{label}" for label in (*range(1, len(call.args) + 1), *call.kwargs)]
-    return bool(names) and all(name in call.mutable for name in names)
-
-
 class StepMatcher:
     """Matches the calls of a run's code with the steps of its journal, under one claim.
 
@@ -107,13 +101,12 @@ class StepMatcher:
         keys_taken: the names whose idempotency keys the code has read outside of their steps.
     """
 
-    __slots__ = ("_classes", "_index", "_mode", "_named", "_prefix", "keys_taken")
+    __slots__ = ("_classes", "_index", "_named", "_prefix", "keys_taken")
 
-    def __init__(self, named: NamedRecords, prefix: str, mode: CodeMode) -> None:
+    def __init__(self, named: NamedRecords, prefix: str) -> None:
         self.keys_taken: set[str] = set()
         self._named = named
         self._prefix = prefix
-        self._mode = mode
         self._classes: dict[str, list[Classes]] = {}
         self._index = NameIndex(())
         self.read_journal()
@@ -172,7 +165,9 @@ class StepMatcher:
             names[position:] = sorted(names[position:], key=other.__contains__)
         if position < len(names):
             name = names[position]
-            self._check_reuse(call, name, task)
+            step = self._named.facts.steps.get(name)
+            if step is not None and step.final_record is not None and not (step.interruption or call.effect):
+                self._check_reuse(call, name, task)
         else:
             name = self._new_name(call, request, task, matched)
 
@@ -200,27 +195,15 @@ class StepMatcher:
         fields: dict[str, object] = {"after": errors}
         if not call.has_effects:
             fields["read_only"] = True
-        if self._mode.runs_in_blocks:
-            fields["function"] = function
-            beside = next(iter(execution.matched.awaited), name)
-            if call.described is None and beside != name:
-                fields["beside"] = beside
         return fields
 
     def _check_reuse(self, call: StepCall, name: str, task: CodeTask) -> None:
-        """Warn or raise ConfigError if it is doubtful that a call should get the recorded result of the step `name`."""
-        step = self._named.facts.steps.get(name)
-        if step is None or step.final_record is None or step.interruption or call.effect:
-            return
+        """Raise ConfigError if it is doubtful that a call should get the recorded result of the step `name`."""
         execution = execution_of(task)
         finished = execution.matched.finished.get(name)
-        if finished is None:
-            if self._mode.runs_in_blocks and _has_only_objects(call):
-                execution.warn(
-                    f"Step {self._shown(call)!r} returns its recorded result, but its arguments cannot be compared. "
-                    "Pass an id with them."
-                )
-        elif call.described is None and any(ancestor.waited > finished for ancestor in task.lineage()):
+        if finished is None or call.described is not None:
+            return
+        if any(ancestor.waited > finished for ancestor in task.lineage()):
             # After a wait, the next round of a loop and the retry of a block look the same.
             once = "keep its first result in a variable" if call.agent else "give it a key with once="
             message = (

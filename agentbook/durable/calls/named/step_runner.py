@@ -10,15 +10,17 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import replace
+from datetime import datetime
+from functools import partial
 from typing import cast
 
 from agentbook.base.errors import (
     AlreadyDone,
     HaltSignal,
+    Paused,
     ResumeHalt,
     RunCancelledError,
     RunFailed,
-    RunHalted,
     SagaAborted,
     StepMismatch,
 )
@@ -47,7 +49,7 @@ from agentbook.durable.calls.replay.code_execution import (
 )
 from agentbook.durable.calls.replay.code_tasks import CodeTask, logical_time, running_steps
 from agentbook.durable.journal.approval_requests import approval_id, approval_prompt
-from agentbook.durable.journal.records import Answer, Mismatch, Observed, StepAbandoned, StepRuling
+from agentbook.durable.journal.records import Answer, Mismatch, StepAbandoned
 from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.durable.journal.workflow_records import Metadata
 
@@ -69,7 +71,6 @@ class StepRunner:
         "_main",
         "_pausing",
         "_place",
-        "_refused",
         "_services",
         "_steps",
         "_waits",
@@ -91,7 +92,6 @@ class StepRunner:
         self._journal = steps.journal
         self._services = steps.services
         self._place = steps.writer.place
-        self._refused: CodeTask | None = None
         self._announced = _NO_NOTICES
 
     async def perform(self, call: StepCall) -> object:
@@ -103,7 +103,8 @@ class StepRunner:
         async def run() -> list[StepOutcome]:
             if call.agent is not None:
                 self._services.on_agent(call.name, call.agent)
-                return [await agent_calls.outcome(self._steps, self._pausing, call, caller, self._waits.mode)]
+                wait = partial(self._wait_for_agent, call, caller)
+                return [await agent_calls.outcome(self._steps, self._pausing, call, caller, wait)]
             return [await self._steps.run(call)]
 
         entered = False
@@ -118,16 +119,15 @@ class StepRunner:
                     raise ended.error
                 return self._steps.value(call)
         except asyncio.CancelledError:
-            if call.policy.replay == "safe":
-                may_be_unrecorded = not self._services.mode.detaches_steps
-            else:
-                may_be_unrecorded = call.policy.repeat and not (entered and call.agent)
-            if may_be_unrecorded and not received:
+            if not received and self._may_be_unrecorded(call, entered=entered):
                 # A repetition must reuse the step's name, or a replay would confuse the two.
                 take_back([call], caller)
             raise
         finally:
             execution.matched.awaited.pop(call.name, None)
+
+    def _may_be_unrecorded(self, call: StepCall, *, entered: bool) -> bool:
+        return call.policy.replay == "safe" or (call.policy.repeat and not (entered and call.agent))
 
     async def outcomes(
         self,
@@ -225,7 +225,7 @@ class StepRunner:
         if len(ends) == 1 and ends[0].record is not None:
             return False  # fast path
         over_budget = [end.error for end in ends if isinstance(end.error, HaltSignal) and end.error.over is not None]
-        if over_budget and self._waits.mode.pauses:
+        if over_budget and self._waits.can_pause:
             await self._pausing.wait(over_budget[0])
             return True
         if calls and calls[0].waits_for_run and await self._halt_with_other_run(ends[0].error):
@@ -254,10 +254,10 @@ class StepRunner:
     async def halt(self, halted: tuple[Halted, ...], why: BaseException | None) -> None:
         """Wait until an operator has resolved some calls. Raise `ResumeHalt` if the code cannot be suspended."""
         nested = bool(running_steps(self._journal))
-        if self._waits.mode.pauses and not nested:
+        if self._waits.can_pause and not nested:
             await self._pausing.wait(*(unpaused_halt(call, brief=True) for call in halted))
             return
-        if self._waits.mode.pauses:
+        if self._waits.can_pause:
             for call in halted:
                 self._pausing.add_nested_halt(call)
         raise unpaused_halt(halted[0], book=self._journal.writer.book) from why
@@ -267,7 +267,7 @@ class StepRunner:
 
         The code is suspended if possible, because an exception would cancel sibling tasks and run ``finally`` blocks.
         """
-        if error is None or not self._waits.mode.pauses or self._journal.services.host is None:
+        if error is None or not self._waits.can_pause or self._journal.services.host is None:
             return False
         halt = halt_for_other_run(error, self._place.run)
         if halt is None:
@@ -286,25 +286,30 @@ class StepRunner:
         has_timeout = call.caller is not None and any(map(timers.due_for, call.caller.lineage()))
         if has_timeout and hold.until is not None:
             hold = replace(hold, signals=())  # the code's own timeout would not fire in a halted run
-        mode = self._waits.mode
-        if hold.until is not None and not hold.signals and (mode.waits_in_place or self._checks.unreplayed_call()):
-            self._announce(call, hold.reason)
-            await self._services.clock.wait_until(hold.until)
-            return
-        signal, *others = hold.as_signals(self._place.run)
-        if mode.pauses:
-            await self._pausing.wait(signal, *others)
-        elif mode.waits_in_place and hold.error is None and isinstance(signal, HaltSignal):
-            raise RunHalted(self._place.run, signal.cause, None)
-        else:
-            raise hold.error or signal
+        await self._wait_for_hold(call, hold)
 
-    def _announce(self, call: StepCall, reason: str) -> None:
-        """Tell the user once why a step waits under the run's claim, where no pause records the reason."""
+    async def _wait_for_hold(self, call: StepCall, hold: Hold) -> None:
+        signals = hold.as_signals(self._place.run)
+        if hold.until is not None and not hold.signals and self._checks.unreplayed_call():
+            await self._wait_in_place(call, hold.until, hold.reason)
+        elif self._waits.can_pause:
+            await self._pausing.wait(*signals)
+        else:
+            raise hold.error or signals[0]
+
+    async def _wait_for_agent(self, call: StepCall, caller: CodeTask, signal: Paused) -> None:
+        if not self._waits.can_pause:
+            take_back([call], caller)
+            raise agent_calls.halt_in(signal) or signal
+        await self._pausing.wait(*(signal.together or (signal,)))
+
+    async def _wait_in_place(self, call: StepCall, until: datetime, reason: str) -> None:
+        """Wait under the run's claim, and tell the user once why, because no pause records the reason."""
         notice = f"{call.name_for_user(self._services.prefix)} in run {self._place.run} is waiting for {reason}."
         if notice not in self._announced:
             self._announced |= {notice}
             notify(log, notice)
+        await self._services.clock.wait_until(until)
 
     async def _ask_approval(self, call: StepCall, reason: str) -> None:
         """Wait until the user has approved or denied a step."""
@@ -321,9 +326,8 @@ class StepRunner:
 
     async def refuse(self, mismatch: StepMismatch, caller: CodeTask) -> None:
         """Halt the run for a call that the gate has refused. Raise `mismatch` if the code cannot be suspended."""
-        if not self._waits.mode.pauses or self._journal.services.host is None:
+        if not self._waits.can_pause or self._journal.services.host is None:
             execution_of(caller).refusals.mismatch = mismatch
-            self._refused = caller
             if mismatch.abandoned and self._steps.facts.refused_fallbacks.get(mismatch.attempted) != mismatch.recorded:
                 await self._journal.writer.append(StepAbandoned(name=mismatch.recorded, fallback=mismatch.attempted))
             raise mismatch
@@ -332,24 +336,6 @@ class StepRunner:
         await self._pausing.wait(
             HaltSignal(self._place.run, f"{type(mismatch).__name__}: {mismatch}", mismatch=details)
         )
-
-    async def note_override(self, override: StepRuling) -> None:
-        """Lift the latest refusal that `refuse` has raised, because the user has decided about the call."""
-        refused = self._refused
-        self._refused = None
-        if refused is None:
-            return
-        execution = execution_of(refused)
-        refusal = execution.refusals.mismatch
-        execution.refusals.mismatch = None
-        if refusal is None or not refusal.abandoned:
-            return
-        if (override.ruling, override.name) == ("added", refusal.attempted):
-            # so that the cell times out or fails again, and reaches the call
-            await self._waits.pin_cancelled_calls(refused)
-            errors = execution.errors.unpinned(self._steps.facts)
-            if errors:
-                await self._journal.writer.append(Observed(after=errors))
 
     def _delivers_results(self) -> bool:
         return not (self._journal.stopped or self._main.over)
@@ -363,11 +349,12 @@ class StepRunner:
         """
         execution = execution_of(caller)
         last = ends[0] if len(ends) == 1 else max(ends, key=lambda end: end.seq, default=StepOutcome())
-        if self._services.mode.has_own_loop and calls and calls[0].blocks_caller:
-            execution.order.release(last.seq)  # the cell's other tasks cannot run first
-        elif last.seq:
+        if last.seq:
             keeps_waiting = self._delivers_results if shielded else None
             await execution.receive(last.seq, last.at, keeps_waiting)
+        self._note_received(execution, calls, ends)
+
+    def _note_received(self, execution: CodeExecution, calls: Sequence[StepCall], ends: Sequence[StepOutcome]) -> None:
         for call in calls:
             if call.policy.replay == "unsafe":
                 self._note_finished(execution, call)

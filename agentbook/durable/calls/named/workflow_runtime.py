@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager
 from typing import cast
 
@@ -12,7 +12,7 @@ from agentbook.base.errors import (
     JournalError,
     Signal,
 )
-from agentbook.base.ids import step_key, subject_of
+from agentbook.base.ids import step_key
 from agentbook.durable.calls import gate, mismatches
 from agentbook.durable.calls.call_policy import CallPolicy, refuse_stray_options
 from agentbook.durable.calls.named import reruns
@@ -20,7 +20,7 @@ from agentbook.durable.calls.named.questions_and_sleeps import (
     QuestionsAndSleeps,
 )
 from agentbook.durable.calls.named.saga import Sagas
-from agentbook.durable.calls.named.step_functions import StepCall, Task, check_unique, effect_of_event, step_call
+from agentbook.durable.calls.named.step_functions import StepCall, Task, check_unique, step_call
 from agentbook.durable.calls.named.step_matching import StepMatcher
 from agentbook.durable.calls.named.step_runner import StepRunner
 from agentbook.durable.calls.named.steps import Steps
@@ -34,14 +34,14 @@ from agentbook.durable.calls.replay.code_execution import (
 )
 from agentbook.durable.calls.replay.code_tasks import CodeTask, active_task, code_of, running_loop, running_steps
 from agentbook.durable.calls.replay.code_timers import CodeTimer
+from agentbook.durable.calls.replay.replay_catch_up import UnmatchedCalls
 from agentbook.durable.calls.replay.replay_check import ReplayCheck
 from agentbook.durable.calls.replay.replay_order import yield_to_loop
 from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.journal.error_locations import remember_user_line
 from agentbook.durable.journal.fold import Facts, NamedStep
-from agentbook.durable.journal.records import Replay, Role, StepRuling
+from agentbook.durable.journal.records import Role
 from agentbook.durable.journal.repeated_calls import UNSEEN
-from agentbook.durable.journal.resolutions import StatedOutcome, named_in, resolve_as_holder
 from agentbook.durable.journal.workflow_records import NamedRecords
 
 
@@ -49,8 +49,10 @@ class WorkflowRuntime:
     """The named calls of one claim, or of one tool call. User code reaches it only through a `WorkflowContext`.
 
     - To make a step: `identify` it, or `match` a call that is already built, and pass it to ``runner.perform``.
-    - To execute the code: enter `code`, or start a `new_try` of a cell.
+    - To execute the code: enter `code`.
     - To end it: `idle` waits for its calls, `drain` only for the running steps, and `cancel` interrupts them.
+
+    This class and its parts behave as on a worker. `agentbook.cells` overrides what differs in a cell.
 
     Attributes:
         id: the run id. `place` also has the turn and the attempt.
@@ -65,7 +67,6 @@ class WorkflowRuntime:
     """
 
     __slots__ = (
-        "_blocks",
         "_changes",
         "_firing",
         "_lazy_sagas",
@@ -84,6 +85,13 @@ class WorkflowRuntime:
         "waits",
     )
 
+    steps_class = Steps
+    matcher_class = StepMatcher
+    unmatched_class = UnmatchedCalls
+    waits_class = QuestionsAndSleeps
+    runner_class = StepRunner
+    sagas_class = Sagas
+
     def __init__(self, journal: TurnJournal, services: RunServices) -> None:
         self.place = journal.writer.place
         self.id = self.place.run
@@ -92,22 +100,24 @@ class WorkflowRuntime:
         self.loop = asyncio.get_running_loop()
         self.checks = UsageChecks(journal, services)
         self.named = NamedRecords(journal.writer)
-        self.steps = Steps(journal, self.named, services)
-        self.matcher = StepMatcher(self.named, services.prefix, services.mode)
-        self.main = CodeExecution(journal.writer, services)
+        self.steps = self.steps_class(journal, self.named, services)
+        self.matcher = self.matcher_class(self.named, services.prefix)
+        self.main = CodeExecution(journal.writer, services, self.unmatched_class)
         self.main.run = self
         self.main.timers.expired = self._expired
         outer = journal.pauses if services.prefix else None
         self.pausing = PauseCoordinator(journal, self.steps.in_flight, self.main.timers, outer)
         self.steps.on_end = self.main.timers.changed = self.pausing.changed
-        if services.mode.pauses and not services.prefix:
-            journal.join_workflow(self.pausing, self.main, self._check_unsafe_tool)
-        self.waits = QuestionsAndSleeps(journal, self.named, services, self.pausing, self.checks, self.caller)
-        self.runner = StepRunner(self.steps, self.pausing, self.waits, self.checks, self.main)
+        self._join_turn()
+        self.waits = self.waits_class(journal, self.named, services, self.pausing, self.checks, self.caller)
+        self.runner = self.runner_class(self.steps, self.pausing, self.waits, self.checks, self.main)
         self._changes = ChangeWarnings()
         self._firing: dict[str, asyncio.Task[None]] = {}
-        self._blocks: list[CodeExecution] = []
         self._lazy_sagas: Sagas | None = None
+
+    def _join_turn(self) -> None:
+        if not self.services.prefix:
+            self.journal.join_workflow(self.pausing, self.main, self._check_unsafe_tool)
 
     @property
     def facts(self) -> Facts:
@@ -121,7 +131,7 @@ class WorkflowRuntime:
     def sagas(self) -> Sagas:
         # Created lazily: most runs have no saga.
         if self._lazy_sagas is None:
-            self._lazy_sagas = Sagas(
+            self._lazy_sagas = self.sagas_class(
                 self.journal,
                 self.named,
                 self.steps,
@@ -144,13 +154,24 @@ class WorkflowRuntime:
         caller = active_task.get()
         return self.main if caller is None else execution_of(caller)
 
-    def caller(self) -> CodeTask:
-        """Return the task that is making a call. Call it before entering `active_call`."""
-        if not self.services.mode.has_own_loop and running_loop() is not self.loop:
+    def _check_loop(self) -> None:
+        if running_loop() is not self.loop:
             raise ConfigError(
                 f"Cannot make a call of run {self.id} on another event loop, such as that of asyncio.run or run_sync "
                 "in a thread. Await it in the run's own code."
             )
+
+    async def try_call(self, execution: CodeExecution, call: Callable[[], Coroutine[object, object, None]]) -> bool:
+        """Make a call on behalf of the calling code. Return False if that code cannot make calls, as in a thread."""
+        is_own_code = self.journal.execution is execution or self.services.prefix
+        if not is_own_code or running_loop() is not self.loop:
+            return False
+        await call()
+        return True
+
+    def caller(self) -> CodeTask:
+        """Return the task that is making a call. Call it before entering `active_call`."""
+        self._check_loop()
         inside = running_steps(self.journal)
         if inside:
             return self.execution.task_within(inside[-1])
@@ -169,7 +190,7 @@ class WorkflowRuntime:
         may_rerun: bool = True,
     ) -> StepCall:
         """Validate a step, and find its name in the journal."""
-        with_globals = self.services.mode.captures_globals
+        with_globals = self.services.with_globals
         prefix = self.services.prefix
         call = step_call(
             name, fn, args, kwargs, policy, prefix=prefix, with_globals=with_globals, recorded=self.facts.steps
@@ -234,18 +255,7 @@ class WorkflowRuntime:
         return self.journal.cancelled
 
     def _check_for_edits(self, call: StepCall, step: NamedStep, name: str, *, may_rerun: bool) -> StepCall:
-        """Let a cell's safe step run again if its function was edited. Warn if a value of other code must stay."""
-        is_open = not self.checks.ended and self.services.undoing is None
-        value = None
-        if self.services.mode.accepts_edits and is_open and may_rerun:
-            value = reruns.replaceable_value(call, step)
-        why = ""
-        if value is not None:
-            later = reruns.call_after(value, call, self.facts)
-            if later is None:
-                return call.with_metadata(replaces=value.seq)
-            why = f"It does not run again, because {later} followed it. "
-        self._changes.check_step(name, call.made_by, step.value, why)
+        self._changes.check_step(name, call.made_by, step.value, "")
         return call
 
     def code(self) -> AbstractContextManager[None]:
@@ -255,43 +265,6 @@ class WorkflowRuntime:
     def track_current_task(self) -> None:
         """Mark the rest of the current task as the run's own code, for a handler."""
         active_task.set(self.main.root)
-
-    def new_try(self) -> CodeExecution:
-        """Start a new execution for a cell, under the same claim. Failed steps are tried again.
-
-        The exception is a step that a block which is still running has called: that block may be about to fall back.
-        """
-        self._changes.reset()
-        writer = self.journal.writer
-        steps = self.facts.steps
-        running = [block for block in self._blocks if not block.left or len(block.tasks) > 1]
-        self._blocks = running
-        errors: list[int] = []
-        for block in running:
-            for name in block.matched.requests:
-                step = steps.get(name)
-                if step is not None and step.error is not None:
-                    errors.append(step.error.seq)
-        if self.checks.ended:
-            since = 0  # a run that has ended retries nothing, so its code receives the recorded errors
-        elif errors:
-            since = min(errors) - 1
-        else:
-            since = writer.fold.upto
-        execution = CodeExecution(writer, self.services, since=since)
-        running.append(execution)
-        execution.run = self
-        return execution
-
-    async def handle_event(
-        self, key: str, fn: Callable[..., object], args: tuple[object, ...], *, replay: Replay, timeout: float | None
-    ) -> tuple[object, NamedStep]:
-        """Run the only step of a `book.once` run with this delivery's arguments. Return its value and its records."""
-        call = self.identify("event", fn, args, {}, CallPolicy(replay=replay, timeout=timeout), is_event=True)
-        if call.replay == "unsafe":
-            effect = call.effect or effect_of_event(key, fn, args)  # a tool keeps its own key
-            call = call._replace(effect=effect._replace(any_arguments=True))
-        return await self.runner.perform(call), self.facts.steps[call.name]
 
     async def compensate_remaining(self) -> None:
         await self.sagas.compensate_remaining()
@@ -304,22 +277,6 @@ class WorkflowRuntime:
     @property
     def within_saga(self) -> bool:
         return self.sagas.open
-
-    async def resolve(self, subject: str, outcome: StatedOutcome, *, min_age: float | None = None) -> None:
-        """Resolve a step, given by its key or name, under the current claim. Raises as `Run.resolve`."""
-        subject = subject_of(subject, self.id)
-        name = next((name for name, step in self.facts.steps.items() if step.marker and step.key == subject), "")
-        name = name or self.services.prefix + subject
-        key = self.step_key(name)
-        in_flight = name in self.steps.in_flight
-        await resolve_as_holder(self.journal.writer, key, outcome, in_flight=in_flight, min_age=min_age)
-
-    async def record_override(self, override: StepRuling) -> None:
-        """Record the user's decision about a changed step, under the current claim."""
-        writer = self.journal.writer
-        await writer.append(named_in(writer.fold, override))
-        self.matcher.read_journal()
-        await self.runner.note_override(override)
 
     async def idle(self, *, ends: bool = True, then: str = "") -> None:
         """Wait until no call is in flight and every function has returned.
@@ -337,7 +294,7 @@ class WorkflowRuntime:
         self.steps.cancel_waits_for_runs()
         await self.pausing.ended()
         replay_state = ReplayCheck(self.main, self.journal, "").state
-        while ends and not self.services.mode.runs_in_blocks:
+        while ends:
             state = replay_state()
             if state.unmatched is None:
                 break

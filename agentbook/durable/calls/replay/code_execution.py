@@ -80,7 +80,7 @@ class CodeExecution:
         "unmatched",
     )
 
-    def __init__(self, writer: Writer, services: RunServices, *, since: int = 0) -> None:
+    def __init__(self, writer: Writer, services: RunServices, unmatched: type[UnmatchedCalls], since: int = 0) -> None:
         recorded = OwnRecords(writer, services.prefix, since)
         turn = writer.place.iteration
 
@@ -122,7 +122,7 @@ class CodeExecution:
 
         # The rest keeps a program from paying twice, and `ReplayCheck` reads it before each unsafe call.
         # A deploy renames the step "charge" to "pay".
-        self.unmatched = UnmatchedCalls(writer.fold.facts, recorded.steps, turn, services.mode)
+        self.unmatched = unmatched(writer.fold.facts, recorded.steps, turn)
         # `wait_for(gather(charge(), …), 5)` times out and drops the result, and the code sends an invoice instead.
         self.abandoned = AbandonedCalls()
         # `except Declined: await run.step("invoice", …)`, after which a new try must not charge the card.

@@ -711,7 +711,7 @@ async def test_waits_and_unsafe_steps_are_rejected_inside_a_step(runs, replay):
 
 
 async def test_waits_and_unsafe_steps_are_rejected_inside_an_unsafe_tool(runs):
-    run = await runs.holder("raises", unsafe_tool="charge", prefix="k/")
+    run = await runs.holder("pauses", unsafe_tool="charge", prefix="k/")
     for use in (run.step("a", runs.does("a")), run.sleep("s", 1), run.ask("q", "?")):
         with pytest.raises(ConfigError, match="inside unsafe tool 'charge'"):
             await use
@@ -744,7 +744,7 @@ async def test_a_step_may_have_any_name_and_be_resolved_by_it(runs, name):
 
 
 async def test_tool_calls_with_different_keys_never_share_a_step(runs):
-    run = await runs.holder("raises", prefix="k1/")
+    run = await runs.holder("pauses", prefix="k1/")
     await run.step("x", runs.does("x", 1))
     other = type(run)(WorkflowRuntime(runs.journal, dataclasses.replace(run._runtime.services, prefix="k2/")))
     assert await other.step("x", runs.does("x", 2)) == 2

@@ -17,6 +17,7 @@ from agentbook import workflow
 from agentbook.base.clock import SettableClock
 from agentbook.base.errors import ConfigError, Fenced, OperationRejected, QuestionPending, ResumeHalt, Sleeping
 from agentbook.durable.calls.named.step_functions import Task
+from agentbook.durable.calls.scopes import ToolScope
 from agentbook.durable.calls.tool_call_types import SubmittedAnswer
 from agentbook.durable.journal.records import Answer, Question, Timer
 
@@ -118,10 +119,11 @@ async def test_a_cell_that_was_fenced_in_its_sleep_goes_no_further(runs, clock):
 
 
 async def test_a_sleep_in_a_tool_raises_its_signal_and_the_caller_pauses(runs, clock):
-    run = await runs.holder("raises", clock=clock, prefix="k/")
-    signal = await outcome(run.sleep("cool-off", 60))
+    run = await runs.holder("pauses", clock=clock)
+    with ToolScope(runs.journal.writer, name="wait", replay="safe"):
+        signal = await outcome(run.sleep("cool-off", 60))
     assert isinstance(signal, Sleeping)
-    assert (signal.name, signal.seq) == ("k/cool-off", 0)
+    assert (signal.name, signal.seq) == ("cool-off", 0)
     assert await runs.step.kinds() == ["claim", "timer"]
 
 

@@ -23,10 +23,10 @@ from agentbook.base.clock import SettableClock
 from agentbook.base.errors import ConfigError, JournalTruncated, RunHalted, RunWaiting, ServerError, UsageError
 from agentbook.base.settings import Settings
 from agentbook.book.runtime.definitions import first_snapshot
+from agentbook.cells.claims import acquire, first_of_cell
 from agentbook.cli.app import app
-from agentbook.durable.runs import backups, control, idempotent_start, storage
+from agentbook.durable.runs import backups, idempotent_start, storage
 from agentbook.durable.runs.dispatching import ensure
-from agentbook.durable.runs.snapshots import first_of_cell
 from agentbook.durable.runs.suspended_copies import in_a_copy
 from agentbook.jetstream.client import stream_backups, streams
 from agentbook.jetstream.client.connection import connect
@@ -172,7 +172,7 @@ def test_unfinished_runs_of_a_copy_are_suspended_until_resumed(opened, caplog):
     waiting(book, "asks")
     queued(book, "queued")
     book.core.service.call(
-        control.acquire,
+        acquire,
         book.core.connection,
         first_of_cell("cell", book="gone", created=book.runs()[0].created),
     )

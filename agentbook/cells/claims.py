@@ -1,6 +1,7 @@
 """A run that notebook cells drive. The book claims the run directly and holds it while the cells execute.
 
-There is no task message and no `TaskDelivery`. Sleeps and questions wait in place, blocking the cell.
+There is no task message and no `TaskDelivery`. The book acquires the run by writing its own id into the snapshot with
+compare-and-swap. Another book checks whether that book is alive before taking over.
 """
 
 from __future__ import annotations
@@ -21,25 +22,32 @@ from agentbook.agents.worker.turn_task import TurnTask
 from agentbook.agents.worker.usage_tally import Tally
 from agentbook.base import codec
 from agentbook.base.concurrency import nap
-from agentbook.base.errors import CancelSignal, JournalUnavailable, RunEnded, Signal, Stale
-from agentbook.base.ids import CELL_CODE, new_claim_id
+from agentbook.base.errors import CancelSignal, HeldElsewhere, JournalUnavailable, RunEnded, Signal, Stale
+from agentbook.base.failpoints import failpoint
+from agentbook.base.ids import CELL_CODE, check_run_id, new_claim_id
 from agentbook.base.settings import Settings
 from agentbook.base.usage import NO_USAGE
-from agentbook.durable.calls.code_modes import IN_CELL
+from agentbook.cells.runtime import CellRuntime
 from agentbook.durable.calls.journal_services import JournalServices
-from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.run_services import RunServices
+from agentbook.durable.calls.tool_call_types import SubmittedAnswer
 from agentbook.durable.journal.fenced_writer import Place, Writer, fenced_by
 from agentbook.durable.journal.payloads import filled
 from agentbook.durable.journal.reader import FoldCache, read_fold
-from agentbook.durable.journal.records import Commit, ErrorInfo, Record, decode, timestamp
+from agentbook.durable.journal.records import Commit, ErrorInfo, Question, Record, decode, timestamp
 from agentbook.durable.journal.unknown_outcomes import has_unresolved
-from agentbook.durable.runs import storage
-from agentbook.durable.runs.answers import AwaitedAnswers
-from agentbook.durable.runs.liveness import Holder, superseded
-from agentbook.durable.runs.snapshots import MAIN_STEP, RunSnapshot
+from agentbook.durable.runs import inputs, storage
+from agentbook.durable.runs.answers import AnswersFromInputs
+from agentbook.durable.runs.control import refuse_suspended
+from agentbook.durable.runs.dispatching import ensure
+from agentbook.durable.runs.idempotent_start import attachable, refuse_leftover_journal
+from agentbook.durable.runs.liveness import Holder, living_holder, superseded
+from agentbook.durable.runs.snapshots import CELL_TYPE, MAIN_STEP, Origin, RunSnapshot, StepSnapshot
+from agentbook.durable.runs.storage import Versioned
+from agentbook.durable.runs.timers import now_of
+from agentbook.durable.runs.transitions import schedule_dispatch, waiting
 from agentbook.durable.runs.write_notices import stored_cancellation
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.messages import Message
@@ -47,6 +55,10 @@ from agentbook.jetstream.client.outages import be_patient
 from agentbook.jetstream.client.streams import JOURNAL
 
 T = TypeVar("T")
+
+_POLL_SECONDS = 0.25
+_MAX_MISSED_POLLS = 8
+"""Consecutive failed checks before a holder counts as dead. Reconnecting after a server restart takes less time."""
 
 
 class EndedCell:
@@ -57,7 +69,7 @@ class EndedCell:
     def __init__(self, snapshot: RunSnapshot, journal: TurnJournal, status: str, connection: Connection) -> None:
         self.run = snapshot.run
         self.snapshot = snapshot
-        self.runtime = WorkflowRuntime(journal, RunServices(mode=IN_CELL, ended=status))
+        self.runtime = CellRuntime(journal, RunServices(ended=status))
         self._journal = journal
         self._connection = connection
         self._status = status
@@ -98,7 +110,7 @@ class HeldCell:
         finished: True once a `journaled` block has recorded its answer.
     """
 
-    def __init__(self, turn: Turn, journal: TurnJournal, runtime: WorkflowRuntime, book: str) -> None:
+    def __init__(self, turn: Turn, journal: TurnJournal, runtime: CellRuntime, book: str) -> None:
         self._book = book
         self.run = turn.run
         self.snapshot = turn.task.snapshot
@@ -254,14 +266,45 @@ class HeldCell:
         await self.turn.connection.respond(question, answer.encode())
 
 
+class _AwaitedAnswers(AnswersFromInputs):
+    """Waits in place for each answer."""
+
+    def __init__(self, connection: Connection, run: str, step: str) -> None:
+        super().__init__(connection, run, step)
+        self._asked: dict[str, Question] = {}
+
+    async def deliver_early(self, question: Question) -> None:
+        self._asked[question.id] = question
+        await super().deliver_early(question)
+
+    async def __call__(self, question: str) -> SubmittedAnswer:
+        subject = self._connection.names.subject("input", self._run, ">")
+        async with self._connection.notices(subject) as noticed:
+            while True:
+                answer = await self.so_far(question)
+                if answer is not None:
+                    return answer
+                await inputs.wait_for_change(noticed)
+                if question in self._asked:
+                    await self.deliver_early(self._asked[question])
+
+
 class _CellTurn(Turn):
     """The only turn of a run that a notebook cell drives. Sleeps and questions block the cell instead of pausing."""
 
+    async def durable_run(self) -> CellRuntime:
+        journal = await self.journal()
+        if not isinstance(self.workflow, CellRuntime):
+            self.workflow = CellRuntime(journal, self._services)
+        return self.workflow
+
+    def _journal_services(self, writer: Writer) -> JournalServices:
+        return replace(super()._journal_services(writer), host=None)  # a cell's code cannot be suspended
+
     def _build_services(self) -> RunServices:
-        answers = AwaitedAnswers(self.connection, self.run, MAIN_STEP)
+        answers = _AwaitedAnswers(self.connection, self.run, MAIN_STEP)
         return replace(
             super()._build_services(),
-            mode=IN_CELL,
             deliver_early=answers.deliver_early,
             answers=answers,
             last_answer=answers.last,
@@ -302,3 +345,125 @@ async def ended_cell(loops: Loops, snapshot: RunSnapshot) -> EndedCell:
     journal = TurnJournal(writer, JournalServices(tally=lambda: tally))
     status = snapshot.status if snapshot.ended else "completed"
     return EndedCell(snapshot, journal, status, loops.user)
+
+
+def first_of_cell(
+    run: str,
+    *,
+    book: str,
+    created: str,
+    title: str | None = None,
+    origin: Origin | None = None,
+    agent: str | None = None,
+) -> RunSnapshot:
+    """Return the first snapshot of a run held by a cell. `agent` is set if the run wraps a single agent."""
+    labels = {"agent": agent} if agent else {}
+    return RunSnapshot(
+        run=run,
+        title=title,
+        what="workflow",
+        type=CELL_TYPE,
+        driver="cell",
+        book=book,
+        created=created,
+        step=StepSnapshot(),
+        origin=origin,
+        labels=labels,
+    )
+
+
+async def acquire(connection: Connection, first: RunSnapshot, *, takeover: bool = False) -> Versioned:
+    """Create a cell's run, or acquire the existing one for `first.book`. An ended run is returned unchanged.
+
+    Args:
+        takeover: also take the run from a live book, and fence that book.
+
+    Raises:
+        ConfigError: the id is invalid.
+        HeldElsewhere: a live book holds the run.
+        RunHalted: the run is suspended.
+        OperationRejected: (``run_conflict``) the id belongs to a different kind of run.
+        RunEnded: the run with this id was purged.
+    """
+    check_run_id(first.run)
+    while True:
+        current = await storage.load(connection, first.run)
+        if current is None:
+            await refuse_leftover_journal(connection, first)
+            saved = await storage.create(connection, first)
+        else:
+            fork = first.fork or current.snapshot.fork  # a block enters a fork like any other run
+            attachable(current.snapshot, first.model_copy(update={"fork": fork}))
+            if current.snapshot.ended:
+                await ensure(connection, current)
+                return current
+            refuse_suspended(current.snapshot)
+            holder = None
+            if current.snapshot.book != first.book:
+                holder = await living_holder(connection, current.snapshot)
+            if holder is not None and await _committed(connection, current.snapshot):
+                return current
+            if holder is not None and not takeover:
+                raise HeldElsewhere(first.run, holder)
+            taken = schedule_dispatch(current.snapshot, now_of(connection), supersedes=True, forced=holder is not None)
+            taken = taken.model_copy(update={"book": first.book, "finished_at": None})
+            saved = await storage.save(connection, taken, current.seq)
+        if saved is not None:
+            failpoint("after_save")
+            await ensure(connection, saved)
+            return saved
+
+
+async def until_free(connection: Connection, run: str, book: str) -> None:
+    """Wait until a cell's run has ended, or its holder has released it or died."""
+    be_patient()
+    missed = 0
+    while missed < _MAX_MISSED_POLLS:
+        await asyncio.sleep(_POLL_SECONDS)
+        current = await storage.load(connection, run)
+        if current is None or current.snapshot.ended or current.snapshot.book in (None, book):
+            return
+        if await _committed(connection, current.snapshot):
+            return
+        if await living_holder(connection, current.snapshot) is None:
+            missed += 1
+        else:
+            missed = 0
+
+
+async def _committed(connection: Connection, run: RunSnapshot) -> bool:
+    """Return whether a cell's run has its final commit, even if no engine has processed it yet."""
+    step = run.step
+    record = await storage.last_record(connection, run.run, run.step_name)
+    return isinstance(record, Commit) and (record.iteration, record.attempt) == (step.iteration, step.attempt)
+
+
+async def keep_head(connection: Connection, run: str, head: int) -> None:
+    """Save the sequence of the journal's first record, so that truncation can be detected."""
+
+    def with_head(snapshot: RunSnapshot) -> RunSnapshot:
+        if snapshot.step.head is not None:
+            return snapshot
+        return snapshot.with_step(head=head)
+
+    await storage.change(connection, run, with_head)
+
+
+async def leave(connection: Connection, run: str, dispatch: int, pause: int, *, finished: bool = False) -> None:
+    """Release a cell's run after its holder has written a pause. The run waits for the next cell that enters it.
+
+    Args:
+        dispatch: the dispatch under which the run was held. A later dispatch belongs to another book.
+        pause: sequence of the pause record.
+        finished: its block has recorded an answer, so the run is shown as completed until it is entered again.
+    """
+    while current := await storage.load(connection, run):
+        snapshot = current.snapshot
+        if snapshot.ended or snapshot.step.dispatch != dispatch:
+            return
+        paused = waiting(snapshot.with_step(accepted_seq=pause), None, now_of(connection))
+        finished_at = now_of(connection) if finished else None
+        paused = paused.model_copy(update={"book": None, "finished_at": finished_at})
+        if await storage.save(connection, paused, current.seq):
+            failpoint("after_save")
+            return
