@@ -25,8 +25,8 @@ from agentbook.durable.calls.named.step_functions import call
 from agentbook.durable.journal.effect_ledger import has_holder
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.consumer import Consumer, ConsumerSource
-from agentbook.durable.runs.liveness import needs_caller
-from agentbook.durable.runs.pending import ASKING, Waiting, pending_in, waits_unannounced
+from agentbook.durable.runs.drivers import needs_caller, waits_unannounced
+from agentbook.durable.runs.pending import ASKING, Waiting, pending_in
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.stored_calls import with_positions
 from agentbook.jetstream.client.reading import Delivery

@@ -340,7 +340,7 @@ def continue_here(run: Run, *, even_if_halted: bool = False) -> None:
     """Continue an unfinished run that an earlier kernel has left. A live holder keeps its run."""
     book = run.book
     snapshot = book.core.snapshot_of(run.id)
-    if snapshot is None or snapshot.shown.ended or snapshot.suspended or snapshot.driver != "worker":
+    if snapshot is None or snapshot.shown.ended or not snapshot.dispatchable:
         return
     if snapshot.status == "halted":
         if not even_if_halted:

@@ -31,6 +31,7 @@ from pydantic_core import to_jsonable_python
 from agentbook.base.ids import is_generated_id, try_number
 from agentbook.base.media_types import size_in_words
 from agentbook.durable.journal.records import TERMINAL
+from agentbook.durable.runs.drivers import driver_of
 from agentbook.durable.runs.snapshots import CODE_LABEL, REPLACED, RunSnapshot
 from agentbook.durable.runs.status_words import word_of
 from agentbook.views import tables, words
@@ -350,7 +351,7 @@ def _detail(run: RunSnapshot, status_text: str) -> str:
         return halt
     # Any other status label already says that the run waits for the user.
     if status_text == run.status or (step.wait and step.wait.until):
-        waits = waiting(step, in_cell=run.driver == "cell")
+        waits = waiting(step, driver_of(run).idle_text)
         if waits:
             return waits
     final = run.final

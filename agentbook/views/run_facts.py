@@ -9,6 +9,7 @@ from pydantic import JsonValue
 
 from agentbook.base.ids import first_try
 from agentbook.durable.journal.records import Redactions
+from agentbook.durable.runs.drivers import Driver, driver_of
 from agentbook.durable.runs.snapshots import Fork, RunSnapshot, Status, StepSnapshot
 
 
@@ -50,6 +51,7 @@ class RunFacts:
     input: JsonValue = None
     listens: bool = True
     in_cell: bool = False
+    idle_text: str = Driver.idle_text
     conversation: bool = False
     stoppable: bool = False
     finished: bool = False
@@ -78,6 +80,7 @@ def facts_of(run: RunSnapshot) -> RunFacts:
         input=run.input,
         listens=run.what in ("agent", "handler"),
         in_cell=run.driver == "cell",
+        idle_text=driver_of(run).idle_text,
         conversation=run.conversation,
         stoppable=run.stoppable,
         finished=run.finished,

@@ -165,7 +165,7 @@ class HeadBuilder:
         if label == words.NEEDS_ANSWER and wait and wait.until:
             return f"{label} · until {words.instant(wait.until)}"
         if label == "waiting":
-            return words.joined(label, words.waiting(facts.step, in_cell=facts.in_cell))
+            return words.joined(label, words.waiting(facts.step, facts.idle_text))
         if status == "halted" == self._status() and isinstance(self._ending, Pause):
             error = self._ending.error
             reason = visible(error.type) if error else paused(self._ending, self._history)

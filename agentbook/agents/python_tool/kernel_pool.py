@@ -17,7 +17,7 @@ from agentbook.base.errors import AgentbookError, JournalUnavailable
 from agentbook.base.ids import root_of
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.pending import asked_by
+from agentbook.durable.runs.drivers import asked_by
 from agentbook.jetstream.client.connection import Connection
 
 MOST_KERNELS = 64

@@ -43,7 +43,8 @@ from agentbook.durable.journal.approval_requests import call_in
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs import control
-from agentbook.durable.runs.pending import asked_by, waiting_in
+from agentbook.durable.runs.drivers import asked_by
+from agentbook.durable.runs.pending import waiting_in
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.timers import now_of
 from agentbook.durable.runs.wake_conditions import later

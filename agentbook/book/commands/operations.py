@@ -36,9 +36,9 @@ from agentbook.durable.journal.records import ErrorInfo, StepRuling
 from agentbook.durable.journal.resolutions import StatedOutcome
 from agentbook.durable.journal.tool_results import error_info
 from agentbook.durable.runs import answers, control, inputs, retention, storage, unresolved_calls
+from agentbook.durable.runs.drivers import needs_caller
 from agentbook.durable.runs.inputs import StoredInput
 from agentbook.durable.runs.limits import bounds_in
-from agentbook.durable.runs.liveness import needs_caller
 from agentbook.durable.runs.pending import Waiting
 from agentbook.durable.runs.run_index import unfinished_runs
 from agentbook.durable.runs.snapshots import RunSnapshot

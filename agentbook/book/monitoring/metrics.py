@@ -25,8 +25,9 @@ from agentbook.book.runtime.core import Core
 from agentbook.durable.journal.fenced_writer import TAKEOVER
 from agentbook.durable.journal.records import decode, model_in, paid_usage
 from agentbook.durable.runs.consumer import SERVER_ERRORS
+from agentbook.durable.runs.drivers import waits_unannounced
 from agentbook.durable.runs.liveness import Holder, ask_holder
-from agentbook.durable.runs.pending import ASKING, WaitingKind, pending_in, waits_unannounced
+from agentbook.durable.runs.pending import ASKING, WaitingKind, pending_in
 from agentbook.durable.runs.run_index import RunIndex
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
@@ -179,7 +180,7 @@ class MetricsReader:
 
     async def _oldest_task(self) -> str | None:
         """Return when the oldest run without a holder was dispatched. The queue cannot tell that a holder has died."""
-        due = [run for run in self._open.values() if run.snapshot.driver == "worker" and not run.snapshot.suspended]
+        due = [run for run in self._open.values() if run.snapshot.dispatchable]
         due = [run for run in due if run.snapshot.step.status == "running"]  # in the order in which they were saved
         for start in range(0, len(due), _BATCH):
             batch = due[start : start + _BATCH]

@@ -39,9 +39,10 @@ from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in, usage_below
 from agentbook.durable.runs.control import refuse_suspended
 from agentbook.durable.runs.dispatching import halts_of, raise_at_bound
+from agentbook.durable.runs.drivers import asked_by, driver_of, needs_caller
 from agentbook.durable.runs.inputs import messages_and_answers, queued
-from agentbook.durable.runs.liveness import missing_version, needs_caller
-from agentbook.durable.runs.pending import Waiting, asked_by, pending_in, questions_of, waiting_in
+from agentbook.durable.runs.liveness import missing_version
+from agentbook.durable.runs.pending import Waiting, pending_in, questions_of, waiting_in
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.status_words import INTERRUPTED, word_of
 from agentbook.durable.runs.storage import Read, output_of
@@ -146,7 +147,7 @@ def info_of(snapshot: RunSnapshot) -> RunInfo:
         labels=tuple(sorted(snapshot.labels.items())),
         # A halted rollback already has its final error, but the halt is what the operator must act on.
         cause=step.halt or cause,
-        waiting_for=waiting(step, in_cell=snapshot.driver == "cell") or None,
+        waiting_for=waiting(step, driver_of(snapshot).idle_text) or None,
         ended=ended,
         status_text=word_of(snapshot),
         warning=left_to_check(snapshot),
@@ -175,7 +176,7 @@ async def info_now(connection: Connection, snapshot: RunSnapshot) -> RunInfo:
     missing = await missing_version(connection, snapshot)
     if missing:
         return replace(info, waiting_for=missing)
-    if snapshot.driver == "cell" and info.status == "running":
+    if info.status == "running":
         with storage.unless_unreadable(snapshot.run), suppress(RunEnded):
             asked = await questions_of(connection, snapshot)
             if asked:

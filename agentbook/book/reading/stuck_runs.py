@@ -15,15 +15,8 @@ from agentbook.book.reading.outcome import summary
 from agentbook.durable.journal.records import FailedRequest, Record, Timer
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
-from agentbook.durable.runs.liveness import (
-    Holder,
-    Stalled,
-    ask_holder,
-    holding_of,
-    missing_version,
-    needs_caller,
-    open_claim,
-)
+from agentbook.durable.runs.drivers import Driver, needs_caller
+from agentbook.durable.runs.liveness import Holder, Stalled, ask_holder, holding_of, missing_version, open_claim
 from agentbook.durable.runs.pending import Waiting, waiting_in
 from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.durable.runs.timers import now_of
@@ -99,7 +92,7 @@ async def _at_rest(connection: Connection, run: RunSnapshot) -> Reason | None:
     if run.driver == "cell":
         return await _without_caller(connection, run)
     step = run.step
-    subject = waiting(step) or "to be resumed"
+    subject = waiting(step, Driver.idle_text) or Driver.idle_text
     text = f"is waiting {subject}"
     if step.failure is not None:
         text += " after " + sentence(f"{step.failure.type}: {step.failure.message}", 200).removesuffix(".")

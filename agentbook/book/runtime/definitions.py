@@ -199,7 +199,7 @@ class Definitions:
         run = self._runtime.snapshot_of(run_id)
         if run is None or run.ended:
             return
-        is_python_agent = run.what == "agent" and run.driver == "worker" and not run.by_name
+        is_python_agent = run.what == "agent" and run.parent is None and not run.by_name
         if not (is_python_agent and self._runtime.executes):
             return
 

@@ -21,7 +21,8 @@ from agentbook.book.waiting.front_end import KernelCell, Terminal, one_prompt_at
 from agentbook.book.waiting.waiting_reasons import for_this_book
 from agentbook.durable.journal.approval_requests import call_in, subject_of_approval
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.pending import ASKING, Waiting, asked_by, waiting_in
+from agentbook.durable.runs.drivers import asked_by
+from agentbook.durable.runs.pending import ASKING, Waiting, waiting_in
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.outages import be_patient
 from agentbook.views.untrusted_text import sentence

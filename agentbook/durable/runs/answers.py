@@ -28,9 +28,10 @@ from agentbook.durable.journal.resolutions import StatedOutcome
 from agentbook.durable.runs import early_answers, inputs, storage
 from agentbook.durable.runs.control import resume
 from agentbook.durable.runs.dispatching import halts_of
+from agentbook.durable.runs.drivers import asked_by
 from agentbook.durable.runs.events import event_of
 from agentbook.durable.runs.inputs import StoredInput
-from agentbook.durable.runs.pending import asked_by, facts_asking, questions_of
+from agentbook.durable.runs.pending import facts_asking, questions_of
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
 

@@ -16,14 +16,13 @@ from agentbook.base.failpoints import failpoint
 from agentbook.base.halt_messages import NEW_ID_REPEATS
 from agentbook.base.ids import root_of
 from agentbook.durable.journal.reader import FoldCache, read_fold
-from agentbook.durable.journal.records import ErrorInfo, Overrun, Pause
+from agentbook.durable.journal.records import ErrorInfo, Pause
 from agentbook.durable.journal.tool_results import shortened
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.budgets import BUDGET_BOUNDS, Budget
-from agentbook.durable.runs.children import open_children
 from agentbook.durable.runs.dispatching import ensure, halts_of, overrun, raise_at_bound, unknown_calls
+from agentbook.durable.runs.drivers import driver_of
 from agentbook.durable.runs.inputs import effective_snapshot, queued, waking_input
-from agentbook.durable.runs.liveness import holding_of
 from agentbook.durable.runs.snapshots import Final, RunSnapshot, StopRequest
 from agentbook.durable.runs.storage import Versioned
 from agentbook.durable.runs.timers import arm_timers, now_of
@@ -160,7 +159,7 @@ async def resume(
             return "ended"
         if snapshot.suspended:
             return "halted"
-        holding = await holding_of(connection, snapshot)
+        holding = await driver_of(snapshot).holding(connection, snapshot)
         forced = force and holding == "held"
         outdated = holding == "waiting" and await _waits_with_other_code(connection, snapshot, code)
         if forced or outdated or holding in ("idle", "abandoned"):
@@ -231,7 +230,7 @@ def refuse_suspended(run: RunSnapshot) -> None:
 
 
 async def _waits_with_other_code(connection: Connection, run: RunSnapshot, code: str | None) -> bool:
-    if run.driver == "cell" or run.step.head is None or code is None:
+    if run.step.head is None or code is None:
         return False
     fold = await read_fold(connection, run.run, run.step_name, run.step.head, FoldCache())
     is_waiting = isinstance(fold.closed_by, Pause) and fold.closed_by.reason in ("question", "sleep")
@@ -277,11 +276,7 @@ async def allow(connection: Connection, run: str, bounds: Mapping[str, float]) -
         UsageError: a cell holds the run, and none of its agents has reached that limit.
     """
     snapshot = (await _load(connection, run)).snapshot
-    reached = await _overruns(connection, snapshot)
-    if snapshot.driver == "cell" and bounds.keys() - {over.bound for over in reached}:
-        raise UsageError(
-            f"Run {run} is driven by a cell and has no {' or '.join(bounds)}. Run the cell again to resume it."
-        )
+    reached = await driver_of(snapshot).reached_limits(connection, snapshot, bounds)
     budget = {name: limit for name, limit in bounds.items() if name in BUDGET_BOUNDS}
 
     def with_new_budget(current: RunSnapshot) -> RunSnapshot:
@@ -313,18 +308,6 @@ def _with_budget(run: RunSnapshot, budget: Budget) -> RunSnapshot:
     return run.model_copy(update={"budget": budget})
 
 
-async def _overruns(connection: Connection, run: RunSnapshot) -> list[Overrun]:
-    own = await overrun(connection, run)
-    if own is None and run.driver != "cell":
-        return []
-    found = [] if own is None else [own[0]]
-    for child in await open_children(connection, run):
-        sub_agent = await storage.load(connection, child)
-        if sub_agent is not None:
-            found += await _overruns(connection, sub_agent.snapshot)
-    return found
-
-
 async def change(connection: Connection, run: str, changed: Callable[[RunSnapshot], RunSnapshot]) -> None:
     saved = await storage.change(connection, run, changed)
     if saved is not None:
@@ -334,7 +317,7 @@ async def change(connection: Connection, run: str, changed: Callable[[RunSnapsho
 
 async def _arm_bounds(connection: Connection, run: RunSnapshot) -> None:
     """Re-arm a run's timers after its limits have changed. `ensure` alone would not arm them again."""
-    if run.driver == "worker":
+    if run.parent is None:
         await arm_timers(connection, run, earlier=True)
 
 

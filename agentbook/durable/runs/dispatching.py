@@ -62,7 +62,7 @@ async def ensure(connection: Connection, versioned: Versioned, *, new: bool = Fa
         await arm_timers(connection, run)
         if run.step.supersedes or run.step.waits_for == "retry" or run.step.stop:
             await _announce_superseded(connection, run)
-        if run.step.status == "running" and run.driver == "worker":
+        if run.step.status == "running" and run.dispatchable:
             await _dispatch(connection, run)
 
 

@@ -32,7 +32,7 @@ async def resume_duplicates_of(connection: Connection, owner: str) -> None:
 
 async def resume_duplicate(connection: Connection, run: RunSnapshot) -> bool:
     """Let the duplicates that halt a run ask for their keys again, if those have changed. Return whether any has."""
-    if run.driver != "worker" or run.suspended:
+    if not run.dispatchable:
         return False
     has_changed = False
     with suppress(OperationRejected, RunEnded):  # the user or another engine was faster

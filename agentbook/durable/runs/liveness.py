@@ -136,13 +136,6 @@ async def living_holder(connection: Connection, run: RunSnapshot, *, wait: bool 
         await asyncio.sleep(ASK_AGAIN)
 
 
-async def needs_caller(connection: Connection, run: RunSnapshot) -> bool:
-    """Return whether the run can resume only when a script, request or cell enters it again."""
-    if run.driver != "cell" or run.shown.ended or run.suspended:
-        return False
-    return await living_holder(connection, run, wait=False) is None
-
-
 Holding = Literal["idle", "waiting", "dispatched", "abandoned", "held"]
 """The state of a run's holder.
 
@@ -152,10 +145,8 @@ Holding = Literal["idle", "waiting", "dispatched", "abandoned", "held"]
 
 
 async def holding_of(connection: Connection, run: RunSnapshot) -> Holding:
+    """Return the state of the holder of a run that workers execute."""
     step = run.step
-    if run.driver == "cell":
-        # A cell's run has no tasks. The next cell checks liveness itself before taking over.
-        return "waiting"
     if step.status == "halted":
         return "idle"
     if step.status == "waiting":

@@ -20,23 +20,19 @@ from agentbook.base.ids import root_of, run_of
 from agentbook.base.notices import one_message
 from agentbook.durable.journal.approval_requests import (
     APPROVAL_PREFIX,
-    key_of_approval,
     prompt_text,
     subject_of_approval,
     with_warning,
 )
-from agentbook.durable.journal.block_steps import Tries
 from agentbook.durable.journal.effect_ledger import read_key
 from agentbook.durable.journal.error_locations import describe_origin
-from agentbook.durable.journal.fold import Facts, NamedStep
+from agentbook.durable.journal.fold import Facts
 from agentbook.durable.journal.reader import look_at_fold
 from agentbook.durable.journal.records import BusyKey, Mismatch, Pause, Question, timestamp
-from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.durable.runs import inputs, storage
 from agentbook.durable.runs.budgets import BUDGET_BOUNDS
-from agentbook.durable.runs.children import open_children
 from agentbook.durable.runs.dispatching import halts_of, unknown_calls
-from agentbook.durable.runs.liveness import living_holder
+from agentbook.durable.runs.drivers import driver_of, open_agents, waits_unannounced
 from agentbook.durable.runs.run_index import unfinished_runs
 from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.durable.runs.unresolved_calls import unresolved_calls
@@ -169,7 +165,7 @@ async def _busy_keys(connection: Connection, run: RunSnapshot) -> AsyncIterator[
         yield wait.busy_key
     if not waits_unannounced(run):
         return
-    for child in await _agents_of_cell(connection, run):
+    for child in await open_agents(connection, run):
         async for key in _busy_keys(connection, child):
             yield key
     fold = await storage.fold_of(connection, run)
@@ -185,21 +181,9 @@ def _key_wait(run: str, key: BusyKey) -> Waiting:
     return Waiting("key", run, key.key, key.key, key.since, code, _shell("show", key.owner), cause=f"waits for {key}")
 
 
-def asked_by(run: RunSnapshot) -> list[str]:
-    step = run.step
-    if step.status != "waiting" or step.wait is None:
-        return []
-    return step.wait.questions or []
-
-
-def waits_unannounced(run: RunSnapshot) -> bool:
-    """Return whether the run's pending items can change without a new snapshot, as they do while a cell holds it."""
-    return run.driver == "cell" and run.step.status == "running" and not run.suspended
-
-
 async def questions_of(connection: Connection, run: RunSnapshot) -> list[str]:
     open_ids: list[str] = []
-    for id_ in await _awaited_questions(connection, run):
+    for id_ in await driver_of(run).questions(connection, run):
         if await _open_question(connection, run, id_) is not None:
             open_ids.append(id_)
     return open_ids
@@ -244,19 +228,15 @@ async def _waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator
         return
     for halt in await halts_of(connection, run) or ():
         yield _halt(run.run, halt)
-    if run.driver == "cell":
-        for halt in await _unknown_steps(connection, run):
-            yield _halt(run.run, halt)
-        for child in await _agents_of_cell(connection, run):
-            for halt in await halts_of(connection, child) or ():
-                yield _halt(run.run, halt)
+    for halt in await driver_of(run).unannounced_halts(connection, run):
+        yield _halt(run.run, halt)
     if run.status == "halted":
         item = await _halt_of(connection, run)
         if item is not None:
             if item.kind == "error":
                 item = await _with_unknown(connection, run, item)
             yield item
-    for id_ in await _awaited_questions(connection, run):
+    for id_ in await driver_of(run).questions(connection, run):
         question = await _open_question(connection, run, id_)
         if question is None:
             continue
@@ -278,52 +258,6 @@ def _including(waiting: Waiting, unknown: tuple[Waiting, ...]) -> Waiting:
     code = "; ".join([waiting.code, *(item.code for item in unknown)])
     command = "; ".join([waiting.command, *(item.command for item in unknown)])
     return replace(waiting, code=code, command=command, unknown=unknown)
-
-
-async def _awaited_questions(connection: Connection, run: RunSnapshot) -> list[str]:
-    if run.driver != "cell" or run.shown.ended:
-        return asked_by(run)
-    # A cell's run waits in its process, so the snapshot does not list its questions.
-    fold = await storage.fold_of(connection, run)
-    awaited = _own_open_questions(fold.facts)
-    for child in await _agents_of_cell(connection, run):
-        awaited += asked_by(child)
-    return awaited
-
-
-def _own_open_questions(facts: Facts) -> list[str]:
-    unsettled = [id_ for id_ in facts.questions if id_ not in facts.answers and id_ not in facts.closed]
-    if not unsettled:
-        return []
-    tries = Tries(facts.records())
-    open_ids: list[str] = []
-    for id_ in unsettled:
-        if key_of_approval(id_) and tries.is_unused(id_, facts.questions[id_].seq):
-            continue
-        open_ids.append(id_)
-    return open_ids
-
-
-async def _agents_of_cell(connection: Connection, run: RunSnapshot) -> list[RunSnapshot]:
-    """Return the active sub-agents of a run executed by a cell. Such a run writes no pause record when they wait."""
-    found = [await storage.load(connection, child) for child in await open_children(connection, run)]
-    return [current.snapshot for current in found if current is not None]
-
-
-async def _unknown_steps(connection: Connection, run: RunSnapshot) -> list[ResumeHalt]:
-    """Return the steps with an unknown outcome in a cell's run, which writes no pause record for them."""
-    fold = await storage.fold_of(connection, run)
-    alive = await living_holder(connection, run, wait=False) is not None
-
-    def in_flight(named: NamedStep) -> bool:
-        same_claim = fold.holder is not None and named.marker is not None and fold.holder.claim == named.marker.claim
-        return alive and named.error is None and same_claim
-
-    halts: list[ResumeHalt] = []
-    for named in fold.facts.steps.values():
-        if named.outcome_unknown and not named.interruption and not in_flight(named):
-            halts.append(unpaused_halt(Halted(named, named.why_unknown), book=fold.book))
-    return halts
 
 
 def _halt(run: str, halt: ResumeHalt) -> Waiting:

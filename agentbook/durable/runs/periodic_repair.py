@@ -135,9 +135,9 @@ class PeriodicRepair:
                 await ensure(self.connection, Versioned(run, stored.seq))
                 self.counts["ended"] += 1
             return
-        if run.driver == "parent":
+        if run.parent is not None:
             await self._reconcile_child(run)
-        if run.driver != "worker" or run.suspended:
+        if not run.dispatchable:
             return
         await self._reconcile_step(Versioned(run, stored.seq), age, now)
 

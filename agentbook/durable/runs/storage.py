@@ -395,9 +395,6 @@ def sharing_commit(connection: Connection, commit: Commit) -> Generator[None]:
 async def output_of(connection: Connection, run: RunSnapshot, read: Read = codec.decode) -> object:
     """Return the output of a completed run, decoded by `read`. Raises `JournalTruncated` if its commit is missing."""
     step = run.step
-    if run.driver == "cell" and run.finished_at:  # a `journaled` block, which writes no commit
-        fold = await fold_of(connection, run)
-        return read(answers_in(fold.facts.records())[-1].value)
     if step.accepted_seq is None:
         return read(step.output)
     shared = _commits.get((connection, step.accepted_seq))
@@ -407,6 +404,9 @@ async def output_of(connection: Connection, run: RunSnapshot, read: Read = codec
     record = None
     if stored is not None:
         record = await filled(connection, decode(stored.data, stored.seq))
+    if isinstance(record, Pause) and run.finished_at:  # a `journaled` block, which writes no commit
+        fold = await fold_of(connection, run)
+        return read(answers_in(fold.facts.records())[-1].value)
     if not isinstance(record, Commit):
         raise JournalTruncated(f"The commit that ended run {run.run} (record {step.accepted_seq}) is missing.")
     return read(record.output)

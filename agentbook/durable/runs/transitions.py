@@ -474,7 +474,7 @@ _NEXT: dict[StepEventType, Callable[[RunSnapshot, StepEvent, str], RunSnapshot]]
 def released(run: RunSnapshot, at: str) -> RunSnapshot:
     """Return the snapshot with its suspension lifted. A run that was running is dispatched with a fresh timeout."""
     run = run.model_copy(update={"suspended": None})
-    if run.step.status != "running" or run.driver != "worker":
+    if run.step.status != "running" or not run.dispatchable:
         return run
     return schedule_dispatch(run.with_step(times_out=None), at, supersedes=True)
 

@@ -55,7 +55,7 @@ def test_a_waiting_step_says_what_it_waits_for():
         StepSnapshot(status="waiting"),
         StepSnapshot(status="running"),
     ]
-    assert [waiting(step) for step in waits] == [
+    assert [waiting(step, "to be resumed") for step in waits] == [
         "until 2030-01-01 09:30:00 UTC",
         "for a follow-up",
         "until 2030-01-01 09:30:00 UTC, then attempt 2 of 3",
