@@ -32,7 +32,9 @@ from agentbook.base.notices import AgentbookWarning
 from agentbook.base.settings import Settings
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.reconcilers import did_not_happen, happened, unknown
+from agentbook.durable.calls.replay.code_execution import CodeExecution
 from agentbook.durable.calls.replay.code_tasks import code_of
+from agentbook.durable.calls.replay.replay_catch_up import UnmatchedCalls
 from agentbook.durable.journal.records import ErrorInfo, Resolution, StepAttempt, StepError, StepRuling, StepValue
 from agentbook.durable.journal.resolutions import StatedOutcome
 
@@ -335,7 +337,7 @@ async def test_a_step_in_flight_is_joined_and_cancelled_only_with_its_last_calle
     charge = runs.held("charge", entered, go)
     tasks = []
     for _ in range(2):  # two executions, as when a cell is run again
-        with code_of(run._runtime.new_try().root):
+        with code_of(CodeExecution(runs.journal.writer, run._runtime.services, UnmatchedCalls).root):
             tasks.append(asyncio.create_task(run.step("charge", charge, replay="safe")))
     await entered.wait()
     await cancelled(tasks[0])
