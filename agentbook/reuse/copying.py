@@ -166,18 +166,18 @@ class Copier:
         calls = self._original.calls
         point = self._original.point
         equal = [index for index in self._equal_in_turn(signature) if not self._used[calls[index].source]]
-        if here is None or here > point:
-            earlier = (index for index in equal if index <= point and self._is_own(index))
-            return None if self._ahead is None or here in equal else next(earlier, None)
-        has_reviewers_arguments = calls[here].changes and not self._has_lost_places
-        if here in equal or has_reviewers_arguments:
-            return here
-        if equal:
-            index = next(filter(self._is_own, equal), equal[0])
-            return index if index <= point else None
-        if calls[here].overlapped:
+        # The signature of a call with `changes` has the reviewer's arguments.
+        if here is not None and (here in equal or (calls[here].changes and not self._has_lost_places)):
+            return here if here <= point else None
+        if here is not None and calls[here].overlapped and not equal:
             self._has_lost_places = True
             return None
+        if here is None or here > point:
+            earlier = (index for index in equal if index <= point and self._is_own(index))
+            return None if self._ahead is None else next(earlier, None)
+        if equal:
+            index = next(filter(self._is_own, equal), equal[0])  # parallel agents may have changed journals
+            return index if index <= point else None
         return None if self._has_lost_places and here != point else here
 
     def _is_displaced(self, signature: Signature, here: int) -> bool:

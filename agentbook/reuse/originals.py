@@ -205,7 +205,7 @@ def original_of(histories: Sequence[History], point: Call | None, value: list[Js
     approvals = {
         subject_of_approval(event.record.id): event.record for event in events if isinstance(event.record, Answer)
     }
-    parallel = overlapping(calls)
+    parallel = overlapping(histories)
     for call, copy in zip(usable, frozen, strict=True):
         copy.overlapped = not parallel.isdisjoint(_ancestry(call))
         copy.changes = changed_arguments(approvals.get(call.key))
@@ -222,34 +222,41 @@ def original_of(histories: Sequence[History], point: Call | None, value: list[Js
     return Original(calls=frozen, keys=keys, path=[usable.index(call) for call in path], stops=stops)
 
 
-def overlapping(calls: Sequence[Call]) -> set[Call]:
+def overlapping(histories: Sequence[History]) -> set[Call]:
     """Return the steps that were in flight beside another one which could have taken their name by arriving first."""
-    steps = {call.key: call for call in calls if call.step is not None}
-    rivals: dict[tuple[object, ...], list[tuple[float, float, Call]]] = {}
+    calls = (event.call for history in histories for event in history.events)  # with those that views hide
+    steps = {call.key: call for call in calls if call is not None and call.step is not None}
+    series: dict[tuple[object, ...], list[tuple[int, Call]]] = {}
+    previous: dict[Call, Call | None] = {}
     for key, call in steps.items():
         first = call.events[0]
-        started = (getattr(first.record, "started_after", None) or first.seq) + 0.5  # between two records
+        started = getattr(first.record, "started_after", None) or first.seq
         role = role_of(call)
         name = key.rpartition("·")[0] if _first(call, "asked") else key
         if call.kind == "model" and role and role.form:
             name = ""  # an adapter numbers all its requests in one series
-            # This record also shows the start of a request that a crash has interrupted.
-            announced = steps.get(re.sub(r"model-(\d+)$", rf"{SENT}\1", key))
-            if announced is not None:
-                started = min(started, announced.events[0].seq)
-        ended = call.end.seq if call.end else math.inf
-        rivals.setdefault((call.run, call.iteration, name), []).append((started, ended, call))
+            scope, _, turn = key.rpartition("model-")
+            sent = steps.get(scope + SENT + turn)
+            if sent is not None and isinstance(sent.events[0].value, dict):
+                started = sent.events[0].seq  # also for a request that a crash has interrupted
+                previous[call] = steps.get(f"{scope}model-{sent.events[0].value.get('answers')}")
+        series.setdefault((call.run, call.iteration, name), []).append((started, call))
 
     found = {call for call in steps.values() if _first(call, "overlapped")}
-    for spans in rivals.values():
-        spans.sort(key=lambda span: span[0])
-        _, busy_until, busy = spans[0]
-        for started, ended, call in spans[1:]:
-            if started < busy_until:
-                found.update((call, busy))
-            if ended > busy_until:
-                busy_until, busy = ended, call
+    for starts in series.values():
+        (_, longest), *later = sorted(starts, key=lambda start: start[0])
+        for started, call in later:
+            if started < _end_of(longest):
+                found.update((call, longest))
+            longest = max(longest, call, key=_end_of)
+    for call, answered in previous.items():
+        if answered in found:  # parallel conversations stay parallel while one of them runs a tool
+            found.add(call)
     return found
+
+
+def _end_of(call: Call) -> float:
+    return call.end.seq if call.end else math.inf
 
 
 def _usable(calls: Sequence[Call], path: Sequence[Call]) -> list[Call]:

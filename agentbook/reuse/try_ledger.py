@@ -407,7 +407,7 @@ class LedgerBuilder:
         progress = Progress(self._previous)
         made = progress.read(calls)
         self.age(1)
-        self._add(made, calls)
+        self._add(made, calls, originals.overlapping(histories))
         self._note_uses(made)
         self._add_messages(made, calls)
         # Their effects stay in the ledger: the tool may be a stub for a dry run, which the user will undo.
@@ -441,11 +441,10 @@ class LedgerBuilder:
         made = Progress(Ledger()).read(calls)
         self._add([item for item in made if item.kind in EFFECTS and not item.call.source], calls)
 
-    def _add(self, made: Sequence[MadeCall], calls: Sequence[Call]) -> None:
+    def _add(self, made: Sequence[MadeCall], calls: Sequence[Call], parallel: Collection[Call] = ()) -> None:
         approvals = {subject_of_approval(call.key): call for call in calls if call.kind == "question"}
         last_replies = {(item.call.run, item.call.key): item.call for item in made if item.kind == "reply"}
         asking = asking_calls(calls)
-        parallel = originals.overlapping(calls)
         for item in made:
             call = item.call
             source = source_of(call)

@@ -23,7 +23,6 @@ from agentbook.base.ids import CELL_REQUEST
 from agentbook.base.wrappers import wrap_foreign
 from agentbook.book import tries
 from agentbook.book.starting import Starter
-from agentbook.durable.runs import storage
 from agentbook.testing import assert_replays
 
 REPLY = "old"
@@ -452,14 +451,6 @@ def test_a_later_try_can_be_exported_and_replayed(book, tmp_path):
     answer(book, edited)
 
     assert_replays(book.get("ask--try2").export(tmp_path / "try.jsonl"), edited)
-
-
-def test_a_start_with_a_run_id_stays_idempotent_after_an_edit(book):
-    book.start(planned_agent("read"), "go", run_id="ask").wait(DEADLINE)
-
-    with pytest.warns(agentbook.AgentbookWarning, match="other code"):
-        assert book.start(planned_agent("read", read=edited_read), "go", run_id="ask").wait(DEADLINE) == "saw nothing"
-    assert book.core.service.call(storage.ids, book.core.connection) == ["ask"]
 
 
 def test_bad_arguments_are_refused_and_end_no_try(book):

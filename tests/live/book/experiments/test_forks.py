@@ -386,3 +386,36 @@ def test_a_fork_reports_only_the_compensations_that_ran(book):
         (fork := original.fork(at="hotel", live=["hotel"])).wait()
     assert list(aborted.value.compensated) == undone == ["hotel"]
     assert "skipped: the call was not executed" in str(fork.timeline.to_json())
+
+
+@pytest.mark.rule("a-reply-belongs-to-its-request")
+@pytest.mark.parametrize("edit", ["", " today"])
+@pytest.mark.parametrize("kind", ["step", "agent"])
+def test_parallel_calls_of_one_name_keep_their_own_outcomes_in_another_order(book, kind, edit):
+    executed = []
+    both = asyncio.Barrier(2)
+
+    async def read(patient):
+        executed.append(patient)
+        await both.wait()
+        return patient
+
+    async def model(request):
+        return await read(request.messages[-1].content)
+
+    def ask(run, patient):
+        if kind == "agent":
+            return run.agent("read", Agent("nurse", model=model), patient)
+        return run.step("read", read, patient, read_only=True)
+
+    @workflow()
+    async def ward(run, patients):
+        findings = await asyncio.gather(*(ask(run, patient) for patient in patients))
+        return await run.step("report", list, findings, read_only=True)
+
+    original = book.start(ward, ["Ada", "Bob"])
+    original.wait(DEADLINE)
+    patients = [f"Bob{edit}", f"Ada{edit}"]
+    with pytest.warns(AgentbookWarning, match="other arguments"):
+        assert original.fork(at="report", input=patients).wait(DEADLINE) == patients
+    assert len(executed) == (4 if edit else 2)

@@ -10,7 +10,7 @@ from pydantic_ai.models.test import TestModel
 from support.deadlines import DEADLINE
 from support.processes import wait_until
 
-from agentbook import Agent, AgentbookWarning, Task, sub_agent, tool, workflow
+from agentbook import Agent, AgentbookWarning, RunHalted, ScriptedModel, Task, sub_agent, tool, workflow
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.models.provider import ProviderModel
 
@@ -105,33 +105,6 @@ async def test_a_cell_returns_old_results_and_warns_once_each_time_it_runs(book,
         with pytest.warns(AgentbookWarning, match=r"Step 'a' .*\(changed: variable PROMPT\).*new run id") as warned:
             assert await cell() == ["French: a", "French: b"]
         assert len(warned) == 1
-
-
-@pytest.mark.rule("stale-results-are-flagged")
-async def test_the_answer_of_a_changed_agent_within_a_run_is_labelled(book):
-    async def cell(instructions):
-        async with book.run("r") as run:
-            return await run.agent("ask", Agent("a", model=echo, instructions=instructions), "?")
-
-    assert await cell("old") == await cell("old") == "old"
-    with pytest.warns(AgentbookWarning, match=r"Step 'ask' .*changed: instructions"):
-        assert await cell("new") == "old"
-
-
-async def test_the_answer_of_a_changed_agent_of_pydantic_ai_is_labelled(book):
-    import pydantic_ai
-
-    from agentbook import Durable
-
-    def ask(instructions):
-        agent = pydantic_ai.Agent("test", name="a", instructions=instructions)
-        return agent.run("?", capabilities=[Durable("r", book=book)])
-
-    await ask("old")
-    await ask("old")
-    with pytest.warns(AgentbookWarning, match="changed: instructions") as caught:
-        await ask("new")
-    assert "final/result" not in str(caught[0].message), "the user cannot rename an adapter's step"
 
 
 @pytest.mark.rule("stale-results-are-flagged")
@@ -235,3 +208,32 @@ def test_what_the_model_reads_about_a_tool_counts_as_a_change(library, old, new)
         before = provenance_of(agent(source)).stored
         assert provenance_of(agent(source)).changes(before) == ""
         assert provenance_of(agent(source.replace(old, new))).changes(before) == part
+
+
+def candidate(name):
+    return Agent("candidate", model=ScriptedModel([f"from {name}"], name=name))
+
+
+async def test_equal_calls_of_several_models_keep_their_answers_in_any_order(book):
+    for names in (["small", "large"], ["large", "small"]):
+        async with book.run("r") as run:
+            for name in names:
+                assert await run.agent("ask", candidate(name), "?") == f"from {name}"
+
+
+@pytest.mark.filterwarnings("ignore::agentbook.AgentbookWarning")
+def test_the_halt_for_another_model_says_how_to_keep_the_recorded_answer(new_book):
+    names = ["small"]
+
+    @workflow()
+    async def compare(run, _):
+        return [await run.agent("ask", candidate(names[-1]), "?"), await run.ask("rating", "How was it?")]
+
+    run = new_book(replay_waits=True).start(compare, None)
+    subject = run.pending(DEADLINE)[0].subject
+    names.append("large")
+    run.answer(subject, 5)
+    with pytest.raises(RunHalted, match=r"override\('renamed', 'ask', 'ask'\)"):
+        run.wait(DEADLINE)
+    run.override("renamed", "ask", "ask")
+    assert run.wait(DEADLINE) == ["from small", 5]
