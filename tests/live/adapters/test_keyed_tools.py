@@ -197,8 +197,8 @@ async def test_a_key_survives_renaming_the_agent_and_its_tool_in_a_cell(book):
     old = Shop("pay", tool=KEYED)
     new = Shop("charge", tool={**KEYED, "name": "charge"}, name="billing")
     for shop in (old, new):
-        async with book.run("r"):
-            assert await shop.run("go", Durable()) == "go, paid"
+        async with book.run("r") as run:
+            assert await run.agent(shop.agent.name, shop.agent, "go") == "go, paid"
     assert (old.paid, new.paid) == ([5], [])
 
 

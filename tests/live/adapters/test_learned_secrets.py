@@ -13,10 +13,22 @@ import requests
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
 from support.deadlines import DEADLINE
+from support.delegation import delegating
 from support.providers.script import Answer, Refusal
 from support.providers.server import ModelServer
 
-from agentbook import Agent, FunctionAgent, ProviderModel, RunHalted, journaled, journaled_tools, workflow
+from agentbook import (
+    Agent,
+    FunctionAgent,
+    ProviderModel,
+    RunHalted,
+    ScriptedModel,
+    ToolCall,
+    journaled,
+    journaled_tools,
+    tool,
+    workflow,
+)
 
 pytestmark = pytest.mark.filterwarnings("ignore:Run .* contains a secret")
 
@@ -95,7 +107,7 @@ def test_what_a_block_learns_changes_no_other_run_or_block(book, provider, tmp_p
 
 
 @pytest.mark.rule("secrets-stay-in-their-block")
-def test_a_block_in_a_workflow_changes_neither_its_steps_nor_another_block(book, provider):
+def test_a_block_in_a_tool_changes_neither_its_steps_nor_another_block(book, provider):
     paid = []
 
     async def visit(teach, prompt):
@@ -103,18 +115,22 @@ def test_a_block_in_a_workflow_changes_neither_its_steps_nor_another_block(book,
         async with journaled():
             await asyncio.to_thread(ask, provider, body, **teach)
 
-    @workflow()
-    async def support(run, _):
+    @tool(replay="safe")
+    async def support(call: ToolCall) -> None:
         await asyncio.gather(visit({"params": {"auth": ACCOUNT}}, "One."), visit({}, "Two."))
-        await run.step("pay", paid.append, await run.step("account", look_up, read_only=True))
+        await call.step("pay", paid.append, await call.step("account", look_up, read_only=True))
 
-    run = book.start(support)
+    run = book.start(Agent("manager", model=ScriptedModel([ToolCall("support"), "Done."]), tools=[support]), "go")
     run.wait()
     replies = [record.value["text"] for record in run.journal() if getattr(record, "name", "").endswith("model-1")]
-    assert (paid, sorted(replies)) == ([ACCOUNT], [f"It is {ACCOUNT}.", "It is «redacted: auth»."])
+    assert sorted(replies) == [f"It is {ACCOUNT}.", "It is «redacted: auth»."]
+    assert paid == [ACCOUNT]
 
 
-@pytest.mark.parametrize("how", ["reply", "error", "error in a step", "started", "started with an error"])
+@pytest.mark.parametrize(
+    "how",
+    ["reply", "error", "error in a step", "reply in a tool", "error in a tool", "started", "started with an error"],
+)
 def test_a_quoted_key_is_not_stored_by_the_run_around_the_block(book, provider, tmp_path, how):
     def talk(_=None):
         return ask(provider, params={"key": ACCOUNT})
@@ -127,12 +143,18 @@ def test_a_quoted_key_is_not_stored_by_the_run_around_the_block(book, provider, 
     async def support(run, _):
         if how == "error in a step":
             await run.step("talk", in_own_run, read_only=True)
+        return await run.agent("talk", FunctionAgent(talk), "Hello.")
+
+    async def in_tool():
         async with journaled():
             return await asyncio.to_thread(talk)
 
     if "error" in how:
         provider.say(Refusal(401), Answer("Hello."))
-    run = book.start(FunctionAgent(talk) if "started" in how else support)
+    if "tool" in how:
+        run = book.start(delegating(in_tool), "go")
+    else:
+        run = book.start(FunctionAgent(talk) if "started" in how else support)
     with suppress(RunHalted):
         run.wait()
     text = visible(run, tmp_path)

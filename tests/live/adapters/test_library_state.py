@@ -10,6 +10,7 @@ import pydantic_ai
 import pytest
 from support import planned_agents
 from support.deadlines import DEADLINE
+from support.delegation import delegating
 from support.planned_agents import gates, log, logged
 from support.processes import environment, python, wait_until
 from support.stateful_libraries import ask_openai, function_agent, look, note, pydantic_agent, recall
@@ -233,18 +234,17 @@ def test_the_fork_of_a_block_inherits_its_initial_values(book):
 
 
 def test_an_agent_without_a_run_of_its_own_is_refused_before_its_first_request(book):
-    async def in_block(agent):
-        async with book.run("shared"):
-            await agent()
+    def error_in_tool(agent):
+        run = book.start(delegating(agent), "go")
+        run.wait()
+        return run.calls().find("delegate").error.message
 
     async def loop():
         async with journaled():
             await asyncio.to_thread(ask_openai, "look:x note:a")
 
-    with pytest.raises(ConfigError, match="a run of its own"):
-        asyncio.run(in_block(loop))
-    with pytest.raises(ConfigError, match="a run of its own"):
-        asyncio.run(in_block(lambda: pydantic_agent().run("look:x note:a", capabilities=[Durable()])))
+    for agent in (loop, lambda: pydantic_agent().run("look:x note:a", capabilities=[Durable()])):
+        assert "uses the run's state" in error_in_tool(agent)
     unjournaled = pydantic_ai.Tool(note.function, durable=False, metadata={"agentbook": {"state_only": True}})
     with pytest.raises(ConfigError, match="only a journaled call"):
         durably(pydantic_agent([look, unjournaled]), "look:x note:a", "r")

@@ -6,6 +6,7 @@ from contextlib import suppress
 import pytest
 from support.bank_programs import asked, result_or_halt
 from support.deadlines import DEADLINE
+from support.delegation import delegating
 from support.pydantic_ai_agents import Shop
 
 from agentbook import (
@@ -116,7 +117,7 @@ async def test_a_wrapped_tool_in_a_cell_may_call_an_unsafe_tool(book):
         card()
 
     with suppress(ConfigError):
-        async with book.run("cell"), journaled():
+        async with book.run("cell"), journaled("card"):
             await journaled_tools([pay])[0]()
     assert shop.paid == [5]
 
@@ -138,7 +139,7 @@ async def test_a_step_does_not_bypass_the_approval_of_a_tool(book):
 
 @pytest.mark.parametrize(
     ("way", "cause"),
-    [("Durable()", "another event loop"), ("Durable", "ValueError: outage"), ("start", "without an id")],
+    [("Durable", "ValueError: outage"), ("start", "without an id")],
 )
 def test_a_workflows_thread_neither_hangs_nor_pays_unrecorded(book, way, cause):
     shop = Checkout(book, way, fails=None if way == "start" else "before")
@@ -148,6 +149,14 @@ def test_a_workflows_thread_neither_hangs_nor_pays_unrecorded(book, way, cause):
         await (shop.by_card() if way == "start" else asyncio.to_thread(asyncio.run, shop.by_card()))
 
     assert cause in str(result_or_halt(book.start(order)))
+
+
+def test_an_agent_in_a_tools_thread_neither_hangs_nor_pays_unrecorded(book):
+    shop = Checkout(book, "Durable()", fails=None)
+    run = book.start(delegating(lambda: asyncio.to_thread(asyncio.run, shop.by_card())), "go")
+    run.wait(DEADLINE)
+    assert "another event loop" in run.calls().find("delegate").error.message
+    assert shop.paid == []
 
 
 def test_a_synchronous_tool_is_refused_where_it_would_deadlock_the_book(book):

@@ -5,6 +5,7 @@ import itertools
 import uuid
 
 import pytest
+from support.delegation import calling_agent
 
 import agentbook
 from agentbook import Durable, Settings
@@ -43,7 +44,9 @@ class Engine:
         if kept:
             async with (book := next(self.books)).run(run_id):
                 await asyncio.wrap_future(book.core.user.submit(copy(kept, book.core.cells.held[run_id])))
-        async with next(self.books).run(run_id, takeover=True) as run:
+        book = next(self.books)
+        # The suite attaches `Durable` before a run has its id, so its agent runs inside another one.
+        async with book.run(run_id, takeover=True) as run, calling_agent(book, run_id):
             try:
                 output = (await agent.run(prompt)).output
             except Exception as error:  # noqa: BLE001 - the suite judges it

@@ -217,12 +217,14 @@ async def test_what_a_capability_does_before_and_after_the_agent_is_recorded(boo
             seen.extend([await self.draw(ctx), await self.draw(ctx)])
             result = await handler()
             seen.append(await self.draw(ctx))
+            if len(seen) == 3:
+                raise ValueError("outage")
             return result
 
     shop = Shop(capabilities=[Ticket()])
-    for _ in range(2):
-        async with book.run("order"):
-            assert await shop.run() == "go"
+    with pytest.raises(ValueError, match="outage"):
+        await shop.run()
+    assert await shop.run() == "go"
     assert seen == [0, 1, 2] * 2
 
 
@@ -320,17 +322,6 @@ async def test_a_run_that_was_cancelled_after_an_error_says_so_and_not_that_erro
             await call()
 
 
-async def test_agents_of_a_block_are_known_by_their_prompts_in_any_order(book):
-    shop = Shop("pay", capabilities=[Durable()])
-    for prompts in ("aab", "baa"):
-        async with book.run("order"):
-            results = await asyncio.gather(*map(shop.agent.run, prompts))
-        assert [each.output for each in results] == [f"{each}, paid" for each in prompts]
-    async with book.run("order"):
-        assert (await shop.agent.run("c", message_history=results[0].all_messages())).output == "b, paid, c"
-    assert shop.paid == [5] * 3
-
-
 @pytest.mark.parametrize("durable", [True, False])
 async def test_an_agent_in_a_tool_is_part_of_that_step_unless_the_tool_is_none(book, durable):
     inner, outer = Shop("pay"), Shop("pay", tool={"durable": durable})
@@ -345,7 +336,7 @@ async def test_in_a_workflow_approvals_wait_without_a_worker(new_book, replay_wa
 
     @workflow()
     async def refund(run, prompt):
-        return await shop.run(prompt, Durable())
+        return await run.agent("shop", shop.agent, prompt)
 
     run = book.start(refund, "go")
     first, second = sorted(await pending(book, 2), key=lambda each: each.subject)
@@ -361,7 +352,7 @@ async def test_a_workflow_whose_prompt_differs_in_a_replay_halts_and_does_not_pa
 
     @workflow()
     async def refund(run, _):
-        answer = await shop.run(next(prompts), Durable())
+        answer = await run.agent("shop", shop.agent, next(prompts))
         await run.ask("fine", "Fine?")
         return answer
 
@@ -554,41 +545,20 @@ async def test_a_tool_that_a_capability_wraps_around_the_others_runs_once(book):
     assert shop.paid == [5, 5]
 
 
-@pytest.mark.parametrize("deps", [int, lambda n: Receipt(cents=n), lambda n: {"customer": n, "db": object()}])
-async def test_an_answer_in_a_block_is_not_given_to_other_deps(book, deps):
-    shop = Shop("pay")
-
-    async def ask(customer, **options):
-        async with book.run("day"):
-            return await shop.run(durable=Durable(**options), deps=deps(customer))
-
-    assert await ask(1) == await ask(1)
-    with raises_reason(OperationRejected, "run_conflict", match="other deps"):
-        await ask(2)
-    await ask(2, check_deps=False)
-    assert shop.paid == [5]
-    await ask(2, name="shop-2")
-    assert shop.paid == [5, 5]
-
-
 @pytest.mark.parametrize("output_type", [str, Receipt])
 @pytest.mark.parametrize("is_passed", [True, False])
-@pytest.mark.parametrize("run_id", [None, "order"])
 @changes_its_code
-async def test_one_models_answer_is_not_returned_for_another(book, run_id, is_passed, output_type):
-    async def ask(name, **options):
+async def test_one_models_answer_is_not_returned_for_another(book, is_passed, output_type):
+    async def ask(name):
         model = TestModel(model_name=name)
         agent = Agent(None if is_passed else model, name="candidate", output_type=output_type)
-        async with nullcontext() if run_id else book.run("day"):
-            result = await agent.run(
-                "go", model=model if is_passed else None, capabilities=[Durable(run_id, **options)]
-            )
+        result = await agent.run("go", model=model if is_passed else None, capabilities=[Durable("order")])
         return result.response.model_name
 
     assert await ask("small") == await ask("small")
     with raises_reason(OperationRejected, "run_conflict", match="from the model test:small.*for test:large"):
         await ask("large")
-    assert await ask("large", check_deps=False) == "small"
+    assert await ask("small") == "small"
 
 
 @changes_its_code
@@ -897,23 +867,6 @@ async def test_calls_that_were_left_to_the_caller_are_gone_on_from_once(book, ap
         await shop.run("please", **after(first, approve_all=True))
     assert shop.paid == [5] * approved
     assert (await shop.run("thanks", **after(second, approve_all=True))).endswith("paid, thanks")
-
-
-async def test_in_a_block_too_a_call_is_decided_once_for_each_time_that_it_was_left(book):
-    shop = Shop("pay", tool={"requires_approval": True}, output_type=[str, DeferredToolRequests])
-
-    async def order(prompt):
-        left = await shop.agent.run("go", model="test", capabilities=[Durable()])  # its calls all have one id
-        await shop.agent.run(prompt, model="test", capabilities=[Durable()], **after(left, approve_all=True))
-
-    for _ in range(2):
-        async with book.run("order"):
-            await order(None)
-            await order(None)
-    with raises_reason(OperationRejected, "run_conflict", match="already resumed"):
-        async with book.run("order"):
-            await order("please")
-    assert len(shop.paid) == 2
 
 
 async def test_a_denial_stands_once_the_caller_was_given_a_history_with_it(book):

@@ -39,6 +39,7 @@ from pydantic_ai.mcp import MCPToolset
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.native_tools import MCPServerTool
 from support.deadlines import DEADLINE, NEVER
+from support.delegation import calling_agent
 from support.processes import wait_until
 from support.providers import script
 
@@ -46,7 +47,6 @@ import agentbook
 from agentbook import (
     AgentbookWarning,
     Durable,
-    OperationRejected,
     OutcomeUnknown,
     PydanticAgent,
     ResumeHalt,
@@ -83,6 +83,20 @@ async def crash(agent, after=1, **options):
     """Stop the run after some requests and their tool calls."""
     with pytest.raises(UsageLimitExceeded):
         await run(agent, usage_limits=UsageLimits(request_limit=after), **options)
+
+
+async def run_without_completing(agent, **options):
+    """Return the agent's result, but stop before it is recorded, so that the next call replays the whole loop."""
+    results = []
+
+    class Stop(AbstractCapability):
+        async def wrap_run(self, ctx, *, handler):
+            results.append(await handler())
+            raise UsageLimitExceeded("stopped")
+
+    with pytest.raises(UsageLimitExceeded, match="stopped"):
+        await agent.run("go", capabilities=[Durable("order"), Stop()], **options)
+    return results[0]
 
 
 async def pending(book):
@@ -135,8 +149,7 @@ async def test_a_handlers_denial_is_replayed_without_asking_it(book, bank, paid)
     agent = Agent(calling("pay"), toolsets=[bank.approval_required()], capabilities=[HandleDeferredToolCalls(handler)])
     outputs = []
     for _ in range(2):
-        async with book.run("order"):
-            outputs.append((await run(agent)).output)
+        outputs.append((await run_without_completing(agent)).output)
     assert (outputs[0], paid, next(decisions)) == (outputs[1], [], True)
 
 
@@ -172,8 +185,7 @@ async def test_a_validator_runs_once_and_the_output_is_the_same_in_each_replay(b
     agent, checked = Agent(calling("final_result"), output_type=Ticket), []
     agent.output_validator(lambda ticket: checked.append(ticket) or ticket)
     for _ in range(2):
-        async with book.run("order"):
-            assert [(await run(agent)).output] == checked
+        assert [(await run_without_completing(agent)).output] == checked
 
 
 @pytest.mark.parametrize("journaled", [False, True])
@@ -191,7 +203,7 @@ async def test_a_history_that_a_model_has_summarized_is_replayed_as_recorded(boo
 
     agent = Agent(FunctionModel(reply), toolsets=[bank], capabilities=[ProcessHistory(shorten)])
     for _ in range(2):
-        async with book.run("chat"):
+        async with calling_agent(book, "chat"):
             history = []
             for message in ("Hello.", "Bill 7.", "Pay."):
                 history = (await agent.run(message, message_history=history, capabilities=[Durable()])).all_messages()
@@ -225,8 +237,7 @@ async def test_an_agent_without_durable_that_a_hook_calls_is_journaled(book, ban
     with pytest.raises(RuntimeError, match="in the hook"):
         await run(agent)
     for _ in range(2):
-        async with book.run("order"):
-            assert ((await run(agent)).output, paid, len(inner.model.asked)) == ("seen", [1], 2)
+        assert ((await run_without_completing(agent)).output, paid, len(inner.model.asked)) == ("seen", [1], 2)
     assert not book.get("order").check().violations
 
 
@@ -272,35 +283,6 @@ async def test_an_agent_that_a_tool_calls_is_identified_by_that_call(book, bank,
     await crash(outer)
     with pytest.warns(AgentbookWarning, match="another prompt"):
         assert ((await run(outer)).output, paid) == ("paid", [1])
-
-
-@pytest.mark.parametrize("other", [{"instructions": "Spanish"}, {"model": "test"}, {"metadata": {"to": "es"}}])
-async def test_an_equal_prompt_with_other_options_is_refused_in_a_block(book, other):
-    agent = Agent(calling())
-    async with book.run("order"):
-        await run(agent)
-    with pytest.raises(OperationRejected, match=next(iter(other))):
-        async with book.run("order"):
-            await run(agent, **other)
-
-
-@pytest.mark.parametrize("decorator", ["instructions", "system_prompt"])
-async def test_other_computed_instructions_cause_a_warning_and_are_refused_among_equal_prompts(book, decorator):
-    agent, current = Agent(calling()), {}
-    getattr(agent, decorator)(lambda: current["language"])
-
-    async def translate(*languages):
-        async with book.run("order"):
-            for current["language"] in languages:
-                await run(agent)
-
-    await translate("French")
-    with pytest.warns(AgentbookWarning, match="computed instructions"):
-        await translate("Spanish")
-    await translate("French", "German")
-    with pytest.raises(OperationRejected, match="computed instructions"):
-        await translate("Spanish", "French", "German")
-    assert len(agent.model.asked) == 2
 
 
 def server(name):
@@ -352,10 +334,8 @@ async def test_a_reply_that_made_the_loop_fail_is_requested_again(book, bank, pa
         return ModelResponse([TextPart("Done.") if enough else ThinkingPart("So")], finish_reason="length")
 
     async def ask(tokens):
-        async with book.run("order"):
-            return (
-                await run(Agent(FunctionModel(reply), toolsets=[bank]), model_settings={"max_tokens": tokens})
-            ).output
+        agent = Agent(FunctionModel(reply), toolsets=[bank])
+        return (await run_without_completing(agent, model_settings={"max_tokens": tokens})).output
 
     for _ in range(2):
         with pytest.raises(UnexpectedModelBehavior):

@@ -8,7 +8,7 @@ import pytest
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel
-from pydantic_ai.usage import RequestUsage
+from pydantic_ai.usage import RequestUsage, UsageLimits
 from support.deadlines import DEADLINE
 from support.processes import wait_until
 
@@ -76,11 +76,9 @@ async def shown(run):
 async def test_each_view_says_the_same_of_both_kinds_of_agent(book):
     await book.start(ours(), "Refund it.", run_id="ours")
     await theirs().run("Refund it.", capabilities=[Durable("alone", book=book)])
-    async with book.run("joined") as run:
-        await run.complete((await theirs().run("Refund it.", capabilities=[Durable()])).output)
     await book.start(theirs(), "Refund it.", run_id="started")
     expected = await shown(book.get("ours"))
-    for run_id in ("alone", "joined", "started"):
+    for run_id in ("alone", "started"):
         for view, found in (await shown(book.get(run_id))).items():
             assert found == expected[view], f"{view} of {run_id}"
 
@@ -88,7 +86,7 @@ async def test_each_view_says_the_same_of_both_kinds_of_agent(book):
 async def test_a_call_that_halts_a_block_is_shown_with_its_input_and_not_as_running(book):
     async with book.run("r"):
         with pytest.raises(ResumeHalt) as halt:
-            await theirs().run("Refund it.", capabilities=[Durable(on_unknown="halt")])
+            await theirs().run("Refund it.", capabilities=[Durable("r", on_unknown="halt")])
         assert halt.value.input == {"order": 42}
         last = book.get("r").chat.entries[-1]
         assert (last.call, last.origin) == ("refund(42)", "outcome unknown")
@@ -108,7 +106,8 @@ async def test_the_card_of_a_halt_names_the_tool_resolves_it_and_says_how_to_go_
 
 async def test_an_agent_in_a_cell_can_be_steered_from_its_chat_and_says_when_it_needs_an_answer(book):
     async with book.run("r") as run:
-        await theirs().run("Refund it.", capabilities=[Durable()])
+        with pytest.raises(pydantic_ai.UsageLimitExceeded):
+            await theirs().run("Refund it.", capabilities=[Durable("r")], usage_limits=UsageLimits(request_limit=1))
         handle = book.get("r")
         assert handle.chat.box.mode == "steer"
         asking = asyncio.create_task(run.ask("sure", "Sure?"))

@@ -374,16 +374,16 @@ def test_an_unnamed_caller_is_warned_if_it_takes_a_steer_beside_another_branch(d
         other.result()
 
 
-def test_an_async_caller_gets_steers_on_the_loop_that_records_them(desk):
-    @agentbook.workflow()
-    async def support(run, _):
-        async with journaled():
-            await asyncio.to_thread(lambda: desk.book.get("r").steer("Early."))
-            assert await agentbook.asteers() == []  # the block has no prompt yet, and so no identity
-            await asyncio.to_thread(desk.loop, [_user(ASK)], list)
-            return await agentbook.asteers()
+def test_an_async_caller_gets_steers(desk):
+    taken = []
 
-    assert desk.book.start(support, None, run_id="r").wait() == ["Early.", HALF]
+    async def support(message):
+        await asyncio.to_thread(lambda: desk.book.get("r").steer("Early."))
+        await asyncio.to_thread(desk.loop, [_user(message)], list)
+        taken.append(await agentbook.asteers())
+
+    desk.book.start(FunctionAgent(support), ASK, run_id="r").wait()
+    assert taken == [["Early.", HALF]]
 
 
 def test_only_a_block_has_steers_and_asking_for_them_is_no_model_request(desk):

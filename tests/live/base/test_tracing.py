@@ -11,6 +11,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import StatusCode
 from support.deadlines import DEADLINE
+from support.delegation import delegating
 from support.processes import wait_until
 
 from agentbook import (
@@ -23,7 +24,6 @@ from agentbook import (
     ToolCall,
     handler,
     tool,
-    workflow,
 )
 from agentbook.adapters.api import AdapterCall, AdapterReply, AdapterResult, AgentSession
 from agentbook.base import tracing
@@ -76,14 +76,13 @@ def test_steps_with_a_role_have_the_spans_of_an_agents_calls(book, spans):
     async def pay():
         return AdapterResult("paid")
 
-    @workflow()
-    async def own(run, _):
+    async def own():
         async with AgentSession.open("clerk") as session:
             await session.begin("Pay.")
             await session.model(1, "openai:gpt-5", reply)
             await session.tool(AdapterCall("pay", {}, 1, 1), pay)
 
-    book.start(own, None).wait()
+    book.start(delegating(own), "Pay.").wait()
     found = {span.name: span.attributes for span in spans()}
     assert {"chat gpt-5", "execute_tool pay"} <= found.keys()
     assert found["chat gpt-5"]["gen_ai.usage.input_tokens"] == 7

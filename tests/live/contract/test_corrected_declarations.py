@@ -11,6 +11,7 @@ from support.processes import wait_until
 
 from agentbook import (
     Agent,
+    FunctionAgent,
     PydanticAgent,
     ResumeHalt,
     RunHalted,
@@ -20,7 +21,6 @@ from agentbook import (
     did_not_happen,
     handler,
     happened,
-    journaled,
     journaled_tools,
     tool,
     workflow,
@@ -102,17 +102,17 @@ def as_saga_step(ship):
     return in_workflow(call)
 
 
-def in_block(ship):
+def in_loop(ship):
     (wrapped,) = journaled_tools([ship])
 
-    async def call(_):
-        async with journaled():
-            await wrapped(order=7)
+    async def shop(_):
+        await wrapped(order=7)
+        return "Done."
 
-    return in_workflow(call)
+    return FunctionAgent(shop)
 
 
-ROUTES = [of_agent, of_handler, of_pydantic_ai, as_step, as_task, as_saga_step, in_block]
+ROUTES = [of_agent, of_handler, of_pydantic_ai, as_step, as_task, as_saga_step, in_loop]
 every_route = pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.__name__)
 
 

@@ -8,7 +8,7 @@ import asyncio
 import copy
 import itertools
 import os
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import cached_property, partial
 
 import pydantic_ai
@@ -36,7 +36,6 @@ from agentbook import (
     ToolError,
     handler,
     happened,
-    journaled,
     journaled_tools,
     mcp_tools,
     python_tool,
@@ -246,19 +245,13 @@ def of_pydantic_ai(bank, options):
     return with_pydantic_ai(bank, bank.declared(options))
 
 
-def in_block(bank, pay):
-    if bank.keeps_receipt:  # a block in a workflow has no state
-
-        async def loop(_):
-            return await pay(order=bank.order)
-
-        return bank.book.start(FunctionAgent(loop, name=bank.name()), "Pay.")
-
-    async def call(*_):
-        async with journaled():
+def in_loop(bank, pay):
+    async def loop(_):
+        with suppress(TimeoutError, ValueError, ToolError):  # the call's status says how it ended
             await pay(order=bank.order)
+        return "Done."
 
-    return in_workflow(bank, call)
+    return bank.book.start(FunctionAgent(loop, name=bank.name()), "Pay.")
 
 
 def on_journaled_tools(bank, options):
@@ -272,11 +265,11 @@ def on_journaled_tools(bank, options):
         "reconcile": {"reconcile": {"pay": value}},
         "once": {"once": {"pay": value}},
     }
-    return in_block(bank, *journaled_tools([bank.pay], **by_name.get(option, options)))
+    return in_loop(bank, *journaled_tools([bank.pay], **by_name.get(option, options)))
 
 
 def of_journaled_tools(bank, options):
-    return in_block(bank, *journaled_tools([bank.declared(options)]))
+    return in_loop(bank, *journaled_tools([bank.declared(options)]))
 
 
 def on_mcp_tools(bank, options):

@@ -71,7 +71,7 @@ def test_an_adapter_counts_turns_across_answers_but_each_agent_of_a_workflow_cou
 
     @workflow()
     async def both(run, _):
-        await asyncio.gather(*(clerk.run(prompt, capabilities=[Durable()]) for prompt in "ab"))
+        await asyncio.gather(*(run.agent("clerk", clerk, prompt) for prompt in "ab"))
 
     talk = book.start(clerk, "Look.", conversation=True)
     talk.wait()

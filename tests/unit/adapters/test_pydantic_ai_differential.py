@@ -13,11 +13,12 @@ import random
 import re
 
 import pytest
+from support.delegation import calling_agent
 from support.generated_agents import Design, GeneratedAgent
 from support.program_hosts import RUN, InCell, Process, World
 from support.tiers import EXHAUSTIVE
 
-from agentbook import Durable, workflow
+from agentbook import Durable
 from agentbook.durable.journal.check import check
 
 AGENTS = int(os.environ.get("GENERATED_AGENTS") or (20 if EXHAUSTIVE else 0))
@@ -48,22 +49,11 @@ class WithId(InCell):
         return "completed"
 
 
-class InBlock(InCell):
+class InAgent(InCell):
     async def run(self):
-        async with self.book.run(RUN):
+        async with calling_agent(self.book, RUN):
             self.answer = await GeneratedAgent(self.program, durable()).answer()
         return "completed"
-
-
-class InWorkflow(Process):
-    answer = None
-
-    def declare(self):
-        @workflow("program")
-        async def flow(run, _):
-            self.answer = await GeneratedAgent(self.program, durable()).answer()
-
-        return flow
 
 
 def execute(host, design, world, **attributes):
@@ -136,8 +126,7 @@ def compare(host, design, world, references):
     stored = records_of(world)
     try:
         process = execute(host, design, World(world.stored, world.bank.after_crash(), world.started, world.deliveries))
-        if process.answer is not None or stored[-1].kind != "commit":  # a completed workflow does not run again
-            assert_same("Output, messages or usage", reference.answer, process.answer)
+        assert_same("Output, messages or usage", reference.answer, process.answer)
         found = process.left.bank.calls
         assert_same("Effects", sorted(expected_effects(reference, world, found).items()), sorted(found.items()))
         for journal in process.left.journals():
@@ -151,7 +140,7 @@ def compare(host, design, world, references):
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_an_agent_does_the_same_with_durable_and_after_a_crash_at_each_record(seed):
-    design, host, references = Design(seed), (WithId, InBlock, WithId, InWorkflow)[seed % 4], {}
+    design, host, references = Design(seed), (WithId, InAgent)[seed % 2], {}
     crashes = compare(host, design, World(), references)
     distinct = {(len(records_of(world)), len(world.bank.calls)): world for world in crashes}
     for world in distinct.values():

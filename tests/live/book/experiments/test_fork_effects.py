@@ -210,7 +210,7 @@ async def answers_a_real_run(run, book):
 
 @program("pay(cents=1)")
 async def pydantic_tool(run, book):
-    await pydantic_calling(pay).run("go", capabilities=[agentbook.Durable(replay="safe")])
+    await run.agent("theirs", agentbook.PydanticAgent(pydantic_calling(pay), replay="safe"), "go")
 
 
 @program("Tool charge is not journaled")
@@ -219,7 +219,7 @@ async def pydantic_tool_that_is_not_durable(run, book):
         return pay()
 
     agent = pydantic_calling(Tool(charge, durable=False))
-    await agent.run("go", capabilities=[agentbook.Durable()])
+    await run.agent("theirs", agent, "go")
 
 
 @program("cannot enter run own")
@@ -247,17 +247,22 @@ async def pydantic_operation_of_a_capability(run, book):
             await self.charge(ctx)
             return await handler()
 
-    await pydantic_calling(abs_of, capabilities=[Paying()]).run("go", capabilities=[agentbook.Durable()])
+    await run.agent("theirs", pydantic_calling(abs_of, capabilities=[Paying()]), "go")
 
 
 @program("pay(cents=1)")
 async def pydantic_approves_its_own_call(run, book):
     agent = pydantic_calling(Tool(pay, requires_approval=True), output_type=[str, pydantic_ai.DeferredToolRequests])
-    first = await agent.run("go", capabilities=[agentbook.Durable()])
-    approved = first.output.build_results(approve_all=True)
-    await agent.run(
-        message_history=first.all_messages(), deferred_tool_results=approved, capabilities=[agentbook.Durable()]
-    )
+
+    async def delegate() -> None:
+        first = await agent.run("go", capabilities=[agentbook.Durable()])
+        approved = first.output.build_results(approve_all=True)
+        await agent.run(
+            message_history=first.all_messages(), deferred_tool_results=approved, capabilities=[agentbook.Durable()]
+        )
+
+    manager = pydantic_calling(Tool(delegate, durable=False, metadata={"agentbook": {"read_only": True}}))
+    await run.agent("manager", manager, "go")
 
 
 def abs_of(number: int) -> int:

@@ -25,10 +25,10 @@ def _pydantic(half):
     return shop.pydantic_billing("Refund half." if half else "Refund.")
 
 
-def _durable(*run_id):
+def _durable(run_id):
     from agentbook import Durable
 
-    return [Durable(*run_id)]
+    return [Durable(run_id)]
 
 
 def _pydantic_in_workflow(half):
@@ -36,7 +36,7 @@ def _pydantic_in_workflow(half):
 
     @workflow("support")
     async def support(run, prompt):
-        return (await agent.run(prompt, capabilities=_durable())).output
+        return await run.agent("billing", agent, prompt)
 
     return support
 

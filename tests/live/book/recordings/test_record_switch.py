@@ -12,6 +12,7 @@ from IPython.core.error import UsageError as MagicError
 from pydantic import BaseModel
 from pydantic_ai import PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
 from support.deadlines import DEADLINE
+from support.delegation import calling_agent
 from support.providers.script import Answer, Call
 from support.providers.server import ModelServer
 
@@ -259,7 +260,7 @@ async def test_a_recording_answers_for_the_model_and_named_tools_of_pydantic_ai(
 ):
     async def answers(run_id, **more):
         found = []
-        async with their_agent(ran, model, **more) as agent, book.run(run_id):
+        async with their_agent(ran, model, **more) as agent, calling_agent(book, run_id):
             for prompt in ("Refund.", "Another conversation in the same run."):
                 if streams:
                     async with agent.run_stream(prompt, capabilities=[agentbook.Durable()]) as result:

@@ -67,7 +67,7 @@ class Shop:
         def pay(order: int) -> str:
             return self.pay(order)
 
-        if self.kind in ("Durable", "Pydantic AI child"):
+        if self.kind == "Pydantic AI child":
             durable = Durable(on_unknown="refuse")
             agent = pydantic_ai.Agent(FunctionModel(reply), name=name, tools=[pay], capabilities=[durable])
         else:
@@ -77,8 +77,6 @@ class Shop:
             agent = Agent("junior", model=ScriptedModel([ToolCall("pay", {"order": order}), "done"]), tools=tools)
             tools = [sub_agent("delegate", "Pays.", agent)]
             agent = Agent(name, model=model_calling(ToolCall("delegate", {"input": prompt})), tools=tools)
-        if self.kind == "Durable":
-            return (await agent.run(prompt)).output
         return await run.agent(f"{name}: {prompt}", agent, prompt)
 
     async def falls_back(self, run):
@@ -88,7 +86,7 @@ class Shop:
             return await run.step("invoice", self.invoice, 1, once=self.once and self.once.format(order=1))
 
 
-@pytest.fixture(params=["Agent", "sub-agent", "Pydantic AI child", "Durable"])
+@pytest.fixture(params=["Agent", "sub-agent", "Pydantic AI child"])
 def shop(request):
     return Shop(request.param)
 

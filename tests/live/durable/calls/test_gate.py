@@ -184,9 +184,9 @@ async def test_the_steps_of_a_cell_and_the_requests_of_pydantic_ai_pass_the_gate
         intercept("safe target", Use(error=KeyError("supplied")))
         with pytest.raises(KeyError):
             await run.step("safe target", target.effect, replay="safe")
-        intercept("test:test", Halt(ToolError("Refused", "no request")))
-        with pytest.raises(ToolError, match="no request"):
-            await pydantic_ai.Agent("test").run("go", capabilities=[agentbook.Durable()])
+    intercept("test:test", Halt(ToolError("Refused", "no request")))
+    with pytest.raises(ToolError, match="no request"):
+        await pydantic_ai.Agent("test").run("go", capabilities=[agentbook.Durable("agent")])
     assert target.executed == 0
 
 
