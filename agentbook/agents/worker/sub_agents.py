@@ -336,8 +336,12 @@ class SubAgents:
             raise _for_parent(signal) from None
         except (Committed, RestartLimit):
             pass  # the ending was already recorded, and its event has advanced the child
-        if turn.events.halted_by is not None:
-            raise turn.events.halted_by
+        halted_by = turn.events.halted_by
+        if halted_by is not None:
+            if halted_by.error is not None:  # the parent stores it, and knows none of the child's secrets
+                with self._parent.redactor.activated():
+                    turn.redactor.note_error(halted_by.error)
+            raise halted_by
         halt = _at_limit(turn)
         if halt is not None:
             raise halt

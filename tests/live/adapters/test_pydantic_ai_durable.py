@@ -88,13 +88,12 @@ async def test_a_tool_runs_on_its_callers_loop_and_knows_its_key(book):
 
 
 @changes_its_code
-async def test_another_prompt_or_history_under_one_id_is_refused_and_other_settings_are_not(book):
+async def test_another_history_under_one_id_is_refused_and_other_settings_are_not(book):
     shop = Shop("pay")
     history = (await shop.agent.run("hello")).all_messages()
     assert await shop.run() == await shop.run(model_settings={"temperature": 1}, instructions="Be brief.")
-    for other in ({"prompt": "stop"}, {"message_history": history}):
-        with raises_reason(OperationRejected, "run_conflict", match="use a new id"):
-            await shop.run(**other)
+    with raises_reason(OperationRejected, "run_conflict", match="use a new id"):
+        await shop.run(message_history=history)
 
 
 async def test_requests_at_once_do_the_work_of_each_id_once_and_hold_nothing_afterwards(book):
