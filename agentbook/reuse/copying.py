@@ -143,9 +143,14 @@ class Copier:
 
         if found is None or found.state == "open":
             return None
+        if isinstance(call, NewStep) and call.kind == "model" and found.signature != signature:
+            self._note_reply_by_place()
         self._sources[place] = found.source
         self._used[found.source] += 1
         return use_of(found)
+
+    def _note_reply_by_place(self) -> None:
+        """Note that an edited request gets a recorded reply. A try keeps its earlier answers without a notice."""
 
     def signature(self, call: NewCall) -> Signature:
         if call.kind in WAITS:

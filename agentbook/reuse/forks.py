@@ -7,6 +7,7 @@ everything else waits for an approval.** ``safe`` is not enough: it means idempo
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from typing import Any
 from agentbook.base import codec
 from agentbook.base.errors import ConfigError, UsageError
 from agentbook.base.ids import listed_names, root_of, text_token
+from agentbook.base.notices import notify
 from agentbook.durable.calls.gate import (
     AskApproval,
     Decision,
@@ -39,10 +41,16 @@ from agentbook.reuse.copying import DIVERGED, WAITS, Copier
 from agentbook.reuse.originals import EDITED, Original, journal_of
 from agentbook.reuse.try_ledger import Progress
 
+log = logging.getLogger(__name__)
+
 PRETEND = "pretend"
 """The `Call.source` of a call that returned a value from ``pretend=``."""
 
 FOR_REAL = "This run is a fork, but the call would run for real."
+_BY_PLACE = (
+    "In fork {run}, edited requests before the point get the replies that were recorded in their places. If their "
+    "order or their subjects have changed, fork without at=."
+)
 _UNKNOWN_OPERATION = (
     "The agent's library makes it, and it may have effects. To allow it each time, pass live=[{name!r}]."
 )
@@ -187,6 +195,7 @@ class ForkInterceptor(Copier):
         self._fork = fork
         self._progress = progress
         self._permitted: set[str] = set()
+        self._has_noted_edit = False
 
     def __call__(self, call: NewCall) -> Decision | None:
         if isinstance(call, NewStep) and call.role is not None and call.role.is_bookkeeping:
@@ -218,6 +227,11 @@ class ForkInterceptor(Copier):
 
     def pretends(self, name: str) -> bool:
         return name in self._fork.pretend
+
+    def _note_reply_by_place(self) -> None:
+        if not self._has_noted_edit:
+            self._has_noted_edit = True
+            notify(log, _BY_PLACE.format(run=root_of(self._run)), warning=True)
 
     def _follows_own_effect(self, call: NewCall) -> bool:
         """Return True for a read that the original cannot answer, because the fork has changed the world since."""

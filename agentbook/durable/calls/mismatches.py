@@ -30,7 +30,8 @@ def mismatch_of_model(run: str, step: NamedStep, model: str) -> StepMismatch:
         f"Step {name!r} has given this input to the model {step.marker.model}, and this code asks {model}.",
         "The agent was not started again. Restore the model, and resume the run or run the cell again.",
         f"To keep what is recorded: {handle_code(run)}.override('renamed', {name!r}, {step.asked!r})",
-        "To ask several models, give each call a name of its own. Each agent then has its own effects.",
+        f"To ask the new model without repeating an effect: {handle_code(run)}.fork(at={name!r}, code=…)",
+        "Code that compares models needs a name for each model's call.",
     ]
     return StepMismatch("\n".join(lines), name, step.asked)
 

@@ -224,7 +224,8 @@ class WorkflowRuntime:
         try:
             call = self.matcher.match(call, caller)
             step = facts.steps.get(call.name)
-            if step is not None and not call.is_event:  # `Book.once` warns itself
+            is_refused = step and call.agent and step.has_other_model(call.agent.model_name)
+            if step is not None and not (is_refused or call.is_event):  # `Book.once` warns itself
                 call = self._check_for_edits(call, step, name, may_rerun=may_rerun)
         except (ConfigError, Warning) as error:  # a filter may raise warnings
             execution_of(caller).refusals.withhold(facts, call, error)

@@ -11,7 +11,9 @@ import pytest
 from support import forked_shop as shop
 from support.deadlines import DEADLINE
 from support.forked_shop import note
+from support.library_loops import Setup, openai_loop
 from support.processes import wait_until
+from support.providers.script import Answer
 from support.tiers import EXHAUSTIVE
 
 import agentbook
@@ -419,3 +421,17 @@ def test_parallel_calls_of_one_name_keep_their_own_outcomes_in_another_order(boo
     with pytest.warns(AgentbookWarning, match="other arguments"):
         assert original.fork(at="report", input=patients).wait(DEADLINE) == patients
     assert len(executed) == (4 if edit else 2)
+
+
+def test_an_edited_request_that_overlapped_no_other_gets_the_reply_in_its_place_with_a_notice(book, provider, caplog):
+    def ask_each(questions):
+        return [openai_loop(question, Setup([], provider.url)) for question in questions]
+
+    provider.say(Answer("Noted."))
+    original = book.start(agentbook.FunctionAgent(ask_each), ["Ada", "Bob", "Sum up."])
+    original.wait(DEADLINE)
+    original.fork(at="3.0", input=["Ada?", "Bob?", "Sum up."]).wait(DEADLINE)
+    assert (len(provider.asked), caplog.text.count("fork without at=")) == (4, 1)
+
+    with pytest.raises(RunHalted, match="before its point"):  # the reply for Ada has gone to Cy
+        original.fork(at="3.0", input=["Cy", "Ada", "Sum up."]).wait(DEADLINE)
