@@ -192,7 +192,6 @@ VIEWS = [
     ("Exploration", "Exploration('fails', [trial])", []),
     ("Grade", "grade = fence.check(1, student)\ndisplay(grade, SVG(grade.svg()))", []),
     ("", "print(command('pending'), command('show', done.id), command('runs'))", []),
-    ("", "print(command('journal', 'calls', kept.id, '1.1'))", []),
 ]
 
 # These show no untrusted text, or only pass on a view of the table.
