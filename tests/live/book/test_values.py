@@ -77,7 +77,9 @@ def test_any_text_goes_through_a_workflow_and_its_replay(new_book, tmp_path, tex
     run.answer("more", text)
     look_at(halted(run, "may or may not"))
     run.resolve("r.main.@lost", value=text, evidence=text[:9])
-    assert book.start(flow, text, run_id="r").wait() == [text] * 4
+    assert run.wait(DEADLINE) == [text] * 4
+    with pytest.warns(agentbook.AgentbookWarning, match="step 'fail' failed"):
+        assert book.start(flow, text, run_id="r").wait() == [text] * 4
     with raises_reason(OperationRejected, "run_conflict"):
         book.start(flow, text + ".", run_id="r")
     look_at(run)
