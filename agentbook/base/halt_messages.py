@@ -17,6 +17,10 @@ EXPIRED_DEADLINE = (
     "Or, if no unsafe call or question has followed the error, rename the timeout to give it a new deadline."
 )
 
+AGENT_OF_FIRST_RELEASE = (
+    "agentbook 0.1.0 has recorded an agent without an id in this run. This version cannot continue that agent, and a "
+    "new start would repeat its effects. Finish the run with version 0.1.0 and the old code."
+)
 NEW_ID_REPEATS = "A new run id repeats every call, including unsafe ones."
 DETAIL = " · "
 

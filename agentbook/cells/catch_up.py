@@ -14,6 +14,9 @@ from agentbook.durable.calls.step_identity import identity
 from agentbook.durable.journal.fold import Facts, Fold, NamedStep
 from agentbook.durable.journal.records import StepAttempt, StepError
 
+_ANY_AGENT = object()
+"""Relates `run.agent`, under any name, to the agents without an id that version 0.1.0 has recorded."""
+
 
 class UnmatchedInBlock(UnmatchedCalls):
     """The started unsafe steps that one block has not matched."""
@@ -87,6 +90,8 @@ class _CellIndex:
             features: set[object] = {step.asked, marker.asked or marker.name, step.work}
             if marker.role is not None:
                 features.add(("tool", marker.role.name))
+            if step.invokes_adapter:
+                features.add(_ANY_AGENT)
             for feature in features:
                 self._by_feature[feature].append(marker)
             self._beside[marker.beside].append(marker.name)
@@ -136,4 +141,5 @@ def _features(call: StepLike) -> list[object]:
         return []
     if role and call.attached:
         return [("tool", role.name)]
-    return [call.asked, (call.digest, identity(call.function))]
+    features: list[object] = [call.asked, (call.digest, identity(call.function))]
+    return [*features, _ANY_AGENT] if call.agent else features

@@ -235,4 +235,5 @@ class SessionState:
         return record.role.starts_from if record and record.role else None
 
     def _warn_if_unused(self, given: InitialState, kept: Values) -> None:
-        given.warn_of_changes(self._run.id, changes_between(kept, given.values), "repeat all calls with a new id")
+        advice = "pass a new id. That repeats every call, including unsafe ones"
+        given.warn_of_changes(self._run.id, changes_between(kept, given.values), advice)

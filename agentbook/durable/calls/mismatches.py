@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from agentbook.base import codec
 from agentbook.base.errors import StepMismatch
-from agentbook.base.halt_messages import handle_code
+from agentbook.base.halt_messages import AGENT_OF_FIRST_RELEASE, handle_code
 from agentbook.base.ids import OTHER_RUN
 from agentbook.durable.journal.fold import NamedStep
 
@@ -50,6 +50,9 @@ def mismatch(
         lines = _explain_duplicate(run, step, attempted)
     elif abandoned:
         lines = _explain_fallback(run, recorded, attempted, step)
+    elif attempted and step is not None and step.invokes_adapter:
+        added = f"{handle_code(run)}.override('added', {attempted!r})"
+        lines = [f"{attempted!r} was not started.", AGENT_OF_FIRST_RELEASE, f"If it is other work, call {added}."]
     elif attempted:
         lines = [_describe_change(recorded, attempted), *_recorded_result(step)]
         if arguments:
@@ -95,7 +98,7 @@ def brief(text: str) -> str:
 
 def _recorded_result(step: NamedStep | None) -> list[str]:
     """Identify a recorded call by its result, because the journal has only a digest of its arguments."""
-    if step is None or step.value is None or step.value.value is None or step.invokes_adapter:
+    if step is None or step.value is None or step.value.value is None:
         return []
     label = "The recorded run" if OTHER_RUN in step.asked else "The recorded call returned"
     return [f"{label}: {brief(repr(codec.plain(step.value.value)))}"]

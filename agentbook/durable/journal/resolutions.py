@@ -16,6 +16,7 @@ from pydantic import JsonValue
 from agentbook.base import codec
 from agentbook.base.clock import Clock
 from agentbook.base.errors import OperationRejected, UsageError
+from agentbook.base.halt_messages import AGENT_OF_FIRST_RELEASE
 from agentbook.base.ids import OTHER_RUN, new_claim_id, step_key
 from agentbook.durable.journal.fenced_writer import Place, TailMoved, Writer
 from agentbook.durable.journal.fold import Facts, Fold, NamedStep
@@ -184,6 +185,8 @@ def named_in(fold: Fold, ruling: StepRuling) -> StepRuling:
     if ruling.ruling == "retried":
         return ruling.model_copy(update={"steps": _retriable(fold.facts, target, same)})
     recorded = target if target in same else same[-1]
+    if ruling.ruling == "renamed" and fold.facts.steps[recorded].invokes_adapter:  # its value is only the prompt
+        raise UsageError(f"Cannot rename {target!r}: {AGENT_OF_FIRST_RELEASE}")
     return ruling.model_copy(update={"was": recorded})
 
 

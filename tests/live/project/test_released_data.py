@@ -15,6 +15,7 @@ from support.deadlines import DEADLINE
 from typer.testing import CliRunner
 
 import agentbook
+from agentbook import Durable, OperationRejected, RunHalted, StepMismatch, UsageError, workflow
 from agentbook.base import system
 from agentbook.base.settings import Settings
 from agentbook.cli.app import app
@@ -23,6 +24,7 @@ from agentbook.testing import assert_replays
 
 RELEASED = Path(__file__).parents[2] / "released"
 FIRST = RELEASED / "0.1.0"
+AGENTS = RELEASED / "0.1.0-agents"
 
 # Never change a line. If a test fails on these files, it also fails on a user's.
 DIGESTS = {
@@ -30,6 +32,7 @@ DIGESTS = {
     "0.1.0/backup.zip": "db46666aeea785f782779d12b02a8b02a763401659be568405d86ea9b367cb15",
     "0.1.0/book.zip": "6980b103a1034c957b9094c886649bb06d8b2511c7e212a4488bab837220a75d",
     "0.1.0/finished.jsonl": "982065daee69fc19fe6dc4a301637da8b1b505544c6960f58776fd2cbfe1cc3c",
+    "0.1.0-agents/backup.zip": "bda66172b6e6d18dec62ba9bde9b6b35de44b0d6051541d0a90e8826f723df3d",
 }
 
 
@@ -125,3 +128,51 @@ def test_an_export_is_read_and_replayed(shop):
     assert analysis.status == "waiting"
     assert analysis.check()
     assert_state_is_there(analysis)
+
+
+@pytest.fixture
+def agents(folder):
+    CliRunner().invoke(app, ["server", "restore", str(AGENTS / "backup.zip"), "--dir", str(folder)])
+    with agentbook.open(dir=folder, settings=Settings(replay_waits=True)) as book:
+        book.trust()
+        book.resume_all(reason="suspended")
+        yield SimpleNamespace(**runpy.run_path(str(AGENTS / "agents.py"), run_name="agents"), book=book)
+
+
+@pytest.mark.rule("released-data-stays-readable")
+@pytest.mark.parametrize("name", ["manager", "desk"])
+def test_agents_in_a_tool_keep_their_answers_through_several_replays(agents, name):
+    agents.customers[:] = ["Bob", "Ada", "Cy"]
+    run = agents.book.start(getattr(agents, name), "Go.", run_id=name)
+    for _ in range(2):
+        (question,) = run.pending(DEADLINE)
+        assert question.kind == "question"
+        run.answer(question.subject, True)
+    run.wait(DEADLINE)
+    answers = [json.loads(answer)["pay"] for answer in run.calls().find("delegate").output]
+    assert (answers, agents.bank) == (agents.customers, ["Cy"])
+
+
+@pytest.mark.anyio
+async def test_an_agent_that_was_part_of_a_block_or_a_workflow_is_not_started_again(agents):
+    @workflow()
+    async def support(run, _):
+        return await run.agent("clerk", agents.shop, "Ada")
+
+    book = agents.book
+    advice = r"Finish the run with version 0\.1\.0"
+    with pytest.raises(OperationRejected, match=advice):
+        await agents.shop.run("Ada", capabilities=[Durable("block", book=book)])
+    with pytest.raises(StepMismatch, match=advice):
+        async with book.run("block") as run:
+            await run.agent("clerk", agents.shop, "Ada")
+    with pytest.raises(RunHalted, match=advice):
+        await book.start(support, "Go.", run_id="support")
+    with pytest.raises(UsageError, match=advice):
+        book.get("support").override("renamed", "shop", "clerk")
+    assert agents.bank == []
+
+    book.get("block").override("added", "clerk")
+    async with book.run("block") as run:
+        await run.agent("clerk", agents.shop, "Bob")
+    assert agents.bank == ["Bob"]
