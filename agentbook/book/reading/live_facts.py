@@ -15,7 +15,7 @@ from pydantic import JsonValue
 
 from agentbook import views
 from agentbook.base.codec import schemas
-from agentbook.base.halt_messages import dropped_messages, how_to_drop_messages, how_to_resume
+from agentbook.base.halt_messages import AGENT_OF_FIRST_RELEASE, dropped_messages, how_to_drop_messages, how_to_resume
 from agentbook.base.notices import printable, what_happened
 from agentbook.book.reading.interventions import with_warnings
 from agentbook.book.runtime.core import Core
@@ -136,6 +136,9 @@ async def _mismatch_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
     else:
         title = f"The code ends without calling {recorded}."
         detail = "The effect of the recorded call is not undone."
+    if step is not None and step.invokes_adapter:
+        detail = AGENT_OF_FIRST_RELEASE
+        del choices["renamed"]
     calls: dict[str, JsonValue] = {"recorded": {"step": refused.recorded}}
     if step is not None:
         outcome = views.transcript.outcome_fields(step.final_record or step.error)
@@ -145,7 +148,7 @@ async def _mismatch_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
     offered = [choice for choice in refused.rulings if step or choice == "added"]
     if run.driver != "cell":
         offered = ["resume", *offered]
-    buttons = tuple((choices[choice], choice) for choice in offered)
+    buttons = tuple((choices[choice], choice) for choice in offered if choice in choices)
     ask = views.chat_types.Ask("mismatch", waiting.subject, title, detail, buttons, since=waiting.since)
     return views.asks.about_call(ask, calls)
 

@@ -168,6 +168,9 @@ async def test_an_agent_that_was_part_of_a_block_or_a_workflow_is_not_started_ag
             await run.agent("clerk", agents.shop, "Ada")
     with pytest.raises(RunHalted, match=advice):
         await book.start(support, "Go.", run_id="support")
+    (ask,) = book.get("support").chat.asks
+    assert "0.1.0" in ask.detail
+    assert "renamed" not in dict(ask.choices).values()
     with pytest.raises(UsageError, match=advice):
         book.get("support").override("renamed", "shop", "clerk")
     assert agents.bank == []
