@@ -1,6 +1,6 @@
 """Unfinished runs in which `Durable()` has no id. Each agent has paid.
 
-This program wrote `backup.zip` with agentbook 0.1.0, under neutral names as `0.1.0/write.py` describes.
+This program wrote `backup.zip` with agentbook 0.1.0, under neutral names as `tests/released/0.1.0/write.py` describes.
 """
 
 import asyncio
