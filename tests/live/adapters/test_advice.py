@@ -50,15 +50,16 @@ def advice_of(cell, notebook, error=ConfigError):
 
 @pytest.mark.rule("advice-runs")
 def test_only_tools_with_a_variable_get_a_line_that_wraps_them(notebook):
-    exec("mailer = agentbook.tool(name='mail', read_only=True)(planner)\ndef fetch(): ...\nkit = [fetch]", notebook)
-    cell = "with agentbook.journaled('r', name='clerk', book=book):\n    ask('mail', 'fetch', 'built_in')"
+    # The wrappers of earlier tests may still be alive, so no other test may wrap a tool with one of these names.
+    exec("tool = agentbook.tool(name='aliased', read_only=True)(planner)\ndef in_kit(): ...\nkit = [in_kit]", notebook)
+    cell = "with agentbook.journaled('r', name='clerk', book=book):\n    ask('aliased', 'in_kit', 'built_in')"
     *wrapping, _ = advice_of(cell, notebook)
     assert len(wrapping) == 2
     exec("\n".join(wrapping), notebook)
 
     [opening] = advice_of(cell, notebook)
     assert opening == "with agentbook.journaled('r', name='clerk', book=book, ignore_tools=['built_in']):"
-    exec(f"{opening}\n    answer = ask('mail', 'fetch', 'built_in')", notebook)
+    exec(f"{opening}\n    answer = ask('aliased', 'in_kit', 'built_in')", notebook)
     assert notebook["answer"] == "Done."
 
 
