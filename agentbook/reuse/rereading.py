@@ -20,10 +20,10 @@ class Comparison:
     """One read, and the equal one that is recorded.
 
     Args:
-        other_sides: the equal reads of the same try that an effect separates from `recorded`.
+        other_sides: in a check, the equal reads that an effect separates from `recorded`.
     """
 
-    def __init__(self, call: NewCall, recorded: OriginalCall, other_sides: Iterable[OriginalCall]) -> None:
+    def __init__(self, call: NewCall, recorded: OriginalCall, other_sides: Iterable[OriginalCall] = ()) -> None:
         self._is_step = isinstance(call, NewStep)
         self._is_adapters = isinstance(call, NewStep) and call.role is not None and bool(call.role.form)
         self._recorded = recorded
@@ -39,9 +39,6 @@ class Comparison:
         identity = self._recorded.model_dump(include={"source", "place", "signature"})
         redacted = cast("dict[str, JsonValue]", redactor.value(fields))
         return OriginalCall.model_validate({**identity, **redacted, "changed": changed})
-
-    def is_same(self, now: OriginalCall) -> bool:
-        return self._is_equal(now, self._recorded)
 
     def finding(self, now: OriginalCall) -> Finding | None:
         """Return how an outcome differs. None if it is the recorded one, or one that a recorded effect explains."""

@@ -75,8 +75,8 @@ class TryInterceptor(Copier):
         self._permitted: set[str] = set()
         changes = root.as_try.changes if root.as_try else ()
         self._updates = "reread" in changes
-        self._has_new_data = any(why.startswith(DATA) for why in changes)
-        self._keeps_reads = bool(root.batch) and root.fork is None and not self._has_new_data  # a row of `map`
+        has_new_data = any(why.startswith(DATA) for why in changes)
+        self._keeps_reads = bool(root.batch) and root.fork is None and not has_new_data  # a row of `map`
         unedited = (why in ("requests", "reread") or why.startswith((RESULT, VARYING, *DATA)) for why in changes)
         self._is_unedited = bool(changes) and all(unedited)
 
@@ -171,25 +171,20 @@ class TryInterceptor(Copier):
         return not (call.cache or earlier.has_asked or earlier.kind == "decision" or self._keeps_reads)
 
     def _reread(self, place: str, call: NewCall, earlier: EarlierCall | None) -> Reread:
-        """Execute a read, or take its outcome from the check. If that differs from `earlier`, perhaps keep the old."""
+        """Execute a read, or take its outcome from the check. If it fails now, keep the result of `earlier`."""
         signature = self.signature(call)
         fresh = None
         if not self._progress.has_new_effect and self._writer.place.attempt == 1:
             fresh = next((it for it in self._ledger.fresh if (it.place, it.signature) == (place, signature)), None)
         if earlier is None:
             return Reread(lambda _: None, fresh and use_of(fresh))
-        equal = self._ledger.equal[signature]
-        other_sides = [it for it in equal if it.after != earlier.after and _try_of(it) == _try_of(earlier)]
-        comparison = Comparison(call, earlier, other_sides)
+        comparison = Comparison(call, earlier)
 
         def instead(now: OriginalCall) -> Use | None:
-            finding = comparison.finding(now)
-            may_be_own_effect = self._ledger.has_had_effect and not self._has_new_data
-            if comparison.is_same(now) or not (finding == "fails" or may_be_own_effect):
+            if comparison.finding(now) != "fails":
                 return None
-            if finding is not None:
-                _report_kept(self._root, why_kept(call.name, finding))
-            return replace(use_of(earlier), kept=finding)
+            _report_kept(self._root, why_kept(call.name, "fails"))
+            return replace(use_of(earlier), kept="fails")
 
         outcome = fresh and (instead(fresh) or use_of(fresh))
         return Reread(lambda now: instead(comparison.frozen(now, self._redactor)), outcome)

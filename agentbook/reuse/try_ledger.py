@@ -112,7 +112,7 @@ class Ledger(Original):
         veto: why every new effect needs an approval: the user has steered, stopped or refused a try, perhaps to
             prevent that effect; or a try was purged before its calls reached a ledger.
         harmless: the `Progress.harmless` of the previous try.
-        has_had_effect: True if the previous try has made or reused an effect, which may explain a changed read.
+        has_had_effect: unused. The ledgers of 0.1.0 have it.
         fresh: the reads that the check before this try has executed.
         known: the request ids of the follow-ups that earlier tries have read.
     """
@@ -397,12 +397,9 @@ class LedgerBuilder:
         self._messages = {str(typed.message["request_id"]): typed for typed in previous.messages}
         self._recent: set[str] = set()
         self._harmless = previous.harmless
-        self._has_had_effect = previous.has_had_effect
         self._known = previous.known
 
-    def add_try(self, histories: Sequence[History], calls: Sequence[Call], *, has_answered: bool) -> None:
-        # A try that was ended early has not shown whether the conversation still has its effects.
-        self._has_had_effect = bool(effects_in(calls)) or (self._has_had_effect and not has_answered)
+    def add_try(self, histories: Sequence[History], calls: Sequence[Call]) -> None:
         self._known = list(dict.fromkeys([*self._known, *(call.key for call in calls if is_follow_up(call))]))
         progress = Progress(self._previous)
         made = progress.read(calls)
@@ -421,6 +418,10 @@ class LedgerBuilder:
         for source, entry in self._entries.items():
             if entry.unused_for is not None:
                 self._entries[source] = entry.model_copy(update={"unused_for": entry.unused_for + tries})
+
+    def drop_reads(self) -> None:
+        """Leave out the results of all reads so far, which the user has declared to be outdated."""
+        self._entries = {name: entry for name, entry in self._entries.items() if entry.kind != "read" or entry.guards}
 
     def stored_values(self) -> list[StoredValue]:
         return [value for entry in self._entries.values() for value in entry.stored_values()]
@@ -452,6 +453,8 @@ class LedgerBuilder:
             is_resolved = any(event.resolution for event in call.events)
             if source in self._previous.by_source and call.is_copied and not is_resolved:
                 continue
+            if item.kind == "read" and call.is_copied:
+                continue  # it precedes an edited follow-up, and must not return to the ledger after `drop_reads`
             if item.kind == "reply" and last_replies[call.run, call.key] is not call:
                 continue  # the turn was started again, to get another reply
             entry = _entry_of(item, approvals.get(call.key))
@@ -487,7 +490,6 @@ class LedgerBuilder:
             again=again,
             veto=self.veto,
             harmless=self._harmless,
-            has_had_effect=self._has_had_effect,
             fresh=list(fresh),
             known=self._known,
         )
