@@ -31,6 +31,7 @@ from agentbook.history.stored_calls import read_histories
 from agentbook.notebook.cell_agent import CellAgent
 from agentbook.notebook.cell_requests import CellRequest, conversations, plain_id, repeated_id
 from agentbook.notebook.widgets import RunCard
+from agentbook.reuse.forks import pretended_in
 from agentbook.views.card import Found
 from agentbook.views.chat.types import Mode
 
@@ -297,7 +298,8 @@ def agent_of_conversation(run: Run, *, reread: bool = False) -> CellAgent | None
     codes = [CurrentCode.for_follow_up(agent, reread=reread) for agent in agents]
     if not codes:
         return None
-    return CellAgent(run.book, min(codes, key=lambda code: len(code.edits_since(snapshot))))
+    closest = min(codes, key=lambda code: len(code.edits_since(snapshot)))
+    return CellAgent(run.book, closest.pretending(pretended_in(snapshot)))
 
 
 def _has_reached_its_message(run: Run) -> bool:

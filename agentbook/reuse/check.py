@@ -41,6 +41,7 @@ from agentbook.reuse import originals
 from agentbook.reuse.call_code import TurnCode, is_edited
 from agentbook.reuse.copying import DIVERGED, WAITS, Copier, use_of
 from agentbook.reuse.dry_run import DryRun
+from agentbook.reuse.forks import pretended_in
 from agentbook.reuse.originals import OriginalCall, journal_of, place_of
 from agentbook.reuse.rereading import Comparison
 from agentbook.reuse.scratch_book import Overlay
@@ -122,7 +123,8 @@ class Check(DryRun):
     ) -> None:
         fields = {name: getattr(run, name) for name in _KEPT_FIELDS}
         step = StepSnapshot(loop=run.step.loop, self_timed=True)
-        first = RunSnapshot(**fields, driver="parent", created=now_of(live), step=step, as_try=Try())
+        as_try = Try(pretend=pretended_in(run))
+        first = RunSnapshot(**fields, driver="parent", created=now_of(live), step=step, as_try=as_try)
         super().__init__(Overlay(live), redactor, first, agent)
         self.earlier.copier = partial(_CheckInterceptor, self)
         self.agent = agent
@@ -231,7 +233,7 @@ class _CheckInterceptor(Copier):
     """Decides the calls of one journal of a check. A call that it does not permit or answer is held by `Check`."""
 
     def __init__(self, check: Check, writer: Writer, code: TurnCode | None) -> None:
-        super().__init__(check.past.original, writer)
+        super().__init__(check.past.original, writer, pretended_in(check.run))
         self._check = check
         self._past = check.past
         self._place = writer.place
@@ -247,6 +249,9 @@ class _CheckInterceptor(Copier):
                 return copied
             if self.stop is not None:
                 return refuse_new_call(call)
+        pretended = None if is_bookkeeping else self.pretended(call)
+        if pretended is not None:
+            return pretended
         is_part_of_code = role is not None or bool(call.within)  # a library's operation, or a step of a read
         is_own = is_bookkeeping or call.name == FINAL_ANSWER or (call.kind == "step" and is_part_of_code)
         if is_own and call.replay == "safe":
@@ -258,10 +263,9 @@ class _CheckInterceptor(Copier):
         if found is None:
             is_skipped = call.kind == "model" and call.name in self._past.failed_models  # its fallback had answered
             return Use(error=ModelError(f"{call.name} had not answered in the recorded run")) if is_skipped else None
-        is_pretended = check.run.fork is not None and call.name in check.run.fork.pretend
-        if call.kind == "tool" and call.replay == "unsafe" and not is_pretended:
+        if call.kind == "tool" and call.replay == "unsafe":
             check.not_run[call.name] = "effect"
-        if is_pretended or call.replay == "unsafe" or call.kind in ("model", *WAITS):
+        if call.replay == "unsafe" or call.kind in ("model", *WAITS):
             return use_of(found)
         if self._is_edited(call, self._past.calls[found.place]):
             check.edited.append(f"tool {call.name}")

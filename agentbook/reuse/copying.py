@@ -19,7 +19,7 @@ from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.fenced_writer import Place, Writer
 from agentbook.durable.journal.fold import Fold
 from agentbook.reuse import originals
-from agentbook.reuse.originals import EDITED, Original, OriginalCall, Signature, journal_of, place_of
+from agentbook.reuse.originals import EDITED, PRETEND, Original, OriginalCall, Signature, journal_of, place_of
 
 WAITS = ("question", "sleep")
 
@@ -33,18 +33,25 @@ def copier_of(journal: TurnJournal) -> Copier | None:
     return copies if isinstance(copies, Copier) else None
 
 
+def is_pretended(journal: TurnJournal, name: str) -> bool:
+    copier = copier_of(journal)
+    return copier is not None and name in copier.pretend
+
+
 class Copier:
     """Matches the calls of one journal with its original's. After a crash, its records show which ones it has used.
 
     Each subclass decides about calls, which makes it a `CopiesPort`.
 
     Attributes:
+        pretend: the serialized values that calls return instead of running, by the name of a tool or step.
         stop: the stop that ended this turn of the original, if the turn precedes the point.
     """
 
-    def __init__(self, original: Original, writer: Writer) -> None:
+    def __init__(self, original: Original, writer: Writer, pretend: Mapping[str, JsonValue]) -> None:
         place = writer.place
         fold = writer.fold
+        self.pretend = pretend
         self._original = original
         self._redactor = writer.redactor
         self._run = place.run
@@ -113,6 +120,12 @@ class Copier:
     def is_before_point(self, iteration: int) -> bool:
         """Return True if the point is in a later turn of this journal."""
         return self._ahead is not None and iteration < self._original.calls[self._ahead].iteration
+
+    def pretended(self, call: NewCall) -> Use | None:
+        """Return the outcome that the user has declared for all calls of a tool, a step or a sub-agent."""
+        if call.kind in ("model", *WAITS) or call.name not in self.pretend:
+            return None
+        return Use(codec.decode(self.pretend[call.name]), source=PRETEND)
 
     def copy(self, call: NewCall, *, may_match: bool = True) -> Use | None:
         """Return the outcome of the original's call at this place or, if `may_match`, of an equal one."""

@@ -65,7 +65,7 @@ class EarlierRuns:
 
     Attributes:
         original: set for a fork.
-        ledger: set for a try that has earlier ones.
+        ledger: set for a try that has earlier ones, or that pretends.
         copier: set in a check. It creates the interceptor that takes the place of a try's.
     """
 
@@ -88,11 +88,12 @@ class EarlierRuns:
 
     async def load(self, connection: Connection, run: RunSnapshot) -> None:
         blob = run.as_try and run.as_try.ledger
-        if self.progress is not None or not (blob or run.fork):
+        has_ledger = blob or (run.as_try and run.as_try.pretend)  # a first try that pretends gets an empty one
+        if self.progress is not None or not (has_ledger or run.fork):
             return
         if run.fork is not None:
             self.original = await load_calls(connection, run.run, run.fork.calls, Original)
-        if blob:
+        if has_ledger:
             self.ledger = await load_calls(connection, run.run, blob, Ledger)
         self.progress = Progress(self.ledger or Ledger())
         self._loading = asyncio.Lock()

@@ -13,20 +13,13 @@ from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from typing import Any
 
+from pydantic import JsonValue
+
 from agentbook.base import codec
 from agentbook.base.errors import ConfigError, UsageError
 from agentbook.base.ids import listed_names, root_of, text_token
 from agentbook.base.notices import notify
-from agentbook.durable.calls.gate import (
-    AskApproval,
-    Decision,
-    Diverged,
-    Halt,
-    NewCall,
-    NewStep,
-    Use,
-    refuse_new_call,
-)
+from agentbook.durable.calls.gate import AskApproval, Decision, Diverged, Halt, NewCall, NewStep, refuse_new_call
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.rereads import Checking
 from agentbook.durable.calls.scopes import RunScope
@@ -34,7 +27,7 @@ from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs.budgets import Budget
-from agentbook.durable.runs.snapshots import Fork
+from agentbook.durable.runs.snapshots import Fork, RunSnapshot
 from agentbook.history.calls import Call
 from agentbook.reuse import originals
 from agentbook.reuse.copying import DIVERGED, WAITS, Copier
@@ -42,9 +35,6 @@ from agentbook.reuse.originals import EDITED, Original, journal_of
 from agentbook.reuse.try_ledger import Progress
 
 log = logging.getLogger(__name__)
-
-PRETEND = "pretend"
-"""The `Call.source` of a call that returned a value from ``pretend=``."""
 
 FOR_REAL = "This run is a fork, but the call would run for real."
 _BY_PLACE = (
@@ -129,13 +119,24 @@ def instructions_in(fork: Fork | None, run: str, declared: str) -> str:
     return declared if fork is None else fork.instructions.get(journal_of(run), declared)
 
 
+def pretended_values(redactor: Redactor, pretend: Any) -> dict[str, JsonValue]:
+    """Serialize the argument ``pretend=``. Raises `ConfigError` unless it has results by name."""
+    if pretend and not hasattr(pretend, "keys"):
+        raise ConfigError(f"Invalid pretend={pretend!r:.80}: expected results by name, as in {{'refund': 'Done.'}}.")
+    names = listed_names("pretend", list(pretend or ()))
+    return {name: redactor.value(codec.encode(pretend[name], "pretend")) for name in names}
+
+
+def pretended_in(run: RunSnapshot) -> dict[str, JsonValue]:
+    """Return the `pretended_values` of a fork, a case of an evaluation or a cell's try."""
+    declared = run.fork or run.as_try
+    return declared.pretend if declared else {}
+
+
 def fork_of_nothing(redactor: Redactor, live: Any = (), pretend: Any = None) -> Fork:
     """Return the settings of a run that has no original, and whose effects are held as those of any fork."""
     names = set(listed_names("live", live, accepts_one=True))
-    if pretend and not hasattr(pretend, "keys"):
-        raise ConfigError(f"Invalid pretend={pretend!r:.80}: expected results by name, as in {{'refund': 'Done.'}}.")
-    pretended = listed_names("pretend", list(pretend or ()))
-    values = {name: redactor.value(codec.encode(pretend[name], "pretend")) for name in pretended}
+    values = pretended_values(redactor, pretend)
     both = values.keys() & names
     if both:
         raise ConfigError(f"{', '.join(sorted(both))} is named in both live and pretend. Remove it from one of them.")
@@ -191,7 +192,7 @@ class ForkInterceptor(Copier):
     """The interceptor of one journal of a fork."""
 
     def __init__(self, fork: Fork, original: Original, writer: Writer, progress: Progress) -> None:
-        super().__init__(original, writer)
+        super().__init__(original, writer, fork.pretend)
         self._fork = fork
         self._progress = progress
         self._permitted: set[str] = set()
@@ -212,10 +213,9 @@ class ForkInterceptor(Copier):
         stopped = None if self.stop is None else refuse_new_call(call)
         if stopped is not None or call.kind in WAITS:
             return stopped
-        if call.kind != "model" and self.pretends(call.name):
-            return Use(codec.decode(self._fork.pretend[call.name]), source=PRETEND)
-        if call.kind == "agent":
-            return None  # its own calls pass its own interceptor
+        pretended = self.pretended(call)
+        if pretended is not None or call.kind == "agent":  # the calls of a sub-agent pass its own interceptor
+            return pretended
         is_read = call.read_only or (call.kind == "model" and call.replay == "safe")
         if call.approved or call.name in self._fork.live or call.within in self._permitted:
             self._permitted.add(call.key)
@@ -224,9 +224,6 @@ class ForkInterceptor(Copier):
         if isinstance(call, NewStep) and call.role is not None and call.role.kind == "internal":
             return AskApproval(f"{FOR_REAL} {_UNKNOWN_OPERATION.format(name=call.name)}")
         return None if is_read else AskApproval(FOR_REAL)
-
-    def pretends(self, name: str) -> bool:
-        return name in self._fork.pretend
 
     def _note_reply_by_place(self) -> None:
         if not self._has_noted_edit:

@@ -58,7 +58,7 @@ async def _reduce(connection: Connection, name: str, *, keeps_state: bool) -> No
         return
     histories, calls = await read_histories(connection, run, large_values=True)
     builder = LedgerBuilder(ledger)
-    builder.add_try(histories, calls, has_answered=False)
+    builder.add_try(histories, calls, pretended=())
     builder.age(KEPT_TRIES)
     values = builder.stored_values()
     listings = {run.initial_state}

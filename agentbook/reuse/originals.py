@@ -47,6 +47,9 @@ _SHORT_INPUT = 300
 EDITED = "edited"
 """The `Call.source` of the call at a fork's point, if the user supplied its value."""
 
+PRETEND = "pretend"
+"""The `Call.source` of a call that returned a value from ``pretend=``."""
+
 Signature = tuple[CallKind, str, str]
 """The kind, name and digest that equal calls share. A call with an empty digest equals no other."""
 

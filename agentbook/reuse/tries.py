@@ -16,6 +16,7 @@ from typing import Any
 
 from pydantic import JsonValue
 
+from agentbook.agents.authoring import BaseAgent
 from agentbook.base import codec
 from agentbook.base.ids import try_number
 from agentbook.base.notices import notify
@@ -29,6 +30,7 @@ from agentbook.models.messages import FINAL_ANSWER
 from agentbook.reuse.call_code import DATA, TurnCode, is_edited
 from agentbook.reuse.copying import DIVERGED, WAITS, Copier, use_of
 from agentbook.reuse.earlier_effects import EarlierEffect, NewEffect, decide_effect
+from agentbook.reuse.forks import pretended_in
 from agentbook.reuse.originals import OriginalCall, Signature, journal_of, place_of
 from agentbook.reuse.rereading import Comparison
 from agentbook.reuse.try_ledger import EFFECTS, EarlierCall, Ledger, Progress, Veto
@@ -39,6 +41,9 @@ EARLIER_TRY = "An earlier try"
 """How the reason of each approval that a try asks for begins."""
 
 _MOST_SHOWN = 5
+
+_HOW_TO_PRETEND = "To skip this tool while you tune the agent, add --pretend {name}=RESULT (in Python, pretend=)."
+_UNSEEN = "The run pretends {names}, but has not seen such a tool yet. Check that you did not mean {name}."
 
 _VETOES: dict[Veto, str] = {
     "intervened": f"{EARLIER_TRY} was steered, stopped or refused, and did not make this call.",
@@ -63,7 +68,7 @@ class TryInterceptor(Copier):
     """The interceptor of one journal of a try. Before an edited message, it copies calls by place, as a fork does."""
 
     def __init__(self, root: RunSnapshot, ledger: Ledger, writer: Writer, progress: Progress, code: TurnCode) -> None:
-        super().__init__(ledger, writer)
+        super().__init__(ledger, writer, pretended_in(root))
         self._root = root
         self._ledger = ledger
         self._writer = writer
@@ -71,7 +76,6 @@ class TryInterceptor(Copier):
         self._code = code
         self._prefix = journal_of(writer.place.run)
         self._dismissed = root.as_try.dismissed if root.as_try else ()
-        self._pretended = root.fork.pretend if root.fork else ()
         self._permitted: set[str] = set()
         changes = root.as_try.changes if root.as_try else ()
         self._updates = "reread" in changes
@@ -83,20 +87,22 @@ class TryInterceptor(Copier):
     def __call__(self, call: NewCall) -> Decision | None:
         if isinstance(call, NewStep) and call.role is not None and call.role.is_bookkeeping:
             return None
+        pretended = self.pretended(call)
+        self._note_tools(call)
         if call.within:
-            return self._inner_call(call)
+            return pretended or self._inner_call(call)
         place = place_of(self._writer.place.run, call.kind, call.key)
         self._progress.forget(place)
         copied = self.copy(call, may_match=False) if self._ledger.path else None
         if copied is not None and copied is not DIVERGED:
             self._note_reuse(place, call, copied.source)
-            return copied
+            return pretended or copied  # with the source of a copy, the call would count as done
         if self.stop is not None:
             return refuse_new_call(call)
-        if call.kind in (*WAITS, "agent") or call.name == FINAL_ANSWER:
-            return None
-        if call.kind != "model" and call.name in self._pretended:
-            return None
+        if pretended is not None or call.kind in WAITS or call.name == FINAL_ANSWER:
+            return pretended
+        if call.kind == "agent":
+            return self._question_about_pretending(call)
         if call.kind == "model":
             self._progress.last_reply[self._prefix] = ""
         has_effect = self._has_effect(call)
@@ -104,7 +110,9 @@ class TryInterceptor(Copier):
             self._progress.declare(call.name, has_effect=has_effect)
         if has_effect:
             return self._effect(place, call)
-        return self._repeatable(place, call)
+        decision = self._repeatable(place, call)
+        is_write = call.kind == "tool" and not call.read_only
+        return self._question_about_pretending(call) if decision is None and is_write else decision
 
     def inputs(self, where: str, *, diverged: bool) -> list[dict[str, Any]]:
         """Return the messages to copy here, or else those that the user has typed after the latest reply before."""
@@ -127,6 +135,22 @@ class TryInterceptor(Copier):
         sources = self._progress.matched_at(place_of(self._writer.place.run, "tool", key))
         earlier = self._ledger.by_source.get(sources[0]) if sources else None
         return {} if earlier is None or earlier.source == self._ledger.again else earlier.changes
+
+    def _note_tools(self, call: NewCall) -> None:
+        """Note the names that the run is known to have: that of a call, and those that its agent lists."""
+        if self.pretend and isinstance(self._code.agent, BaseAgent):
+            self._progress.seen |= {call.name, *self._code.agent.tool_names}
+
+    def _question_about_pretending(self, call: NewCall) -> AskApproval | None:
+        """Hold a call that the user may believe to be pretended. An evaluation holds every effect by itself."""
+        if call.approved or self._root.fork is not None:
+            return None
+        if call.name in self._ledger.pretended:
+            return AskApproval(f"{EARLIER_TRY} pretended {call.name}, and this one does not.")
+        unseen = sorted(self.pretend.keys() - self._progress.seen)
+        if unseen and call.kind != "agent":  # a sub-agent may have that tool, and its own calls are held
+            return AskApproval(_UNSEEN.format(names=", ".join(unseen), name=call.name))
+        return None
 
     def _has_effect(self, call: NewCall) -> bool:
         if call.replay == "unsafe":
@@ -193,7 +217,7 @@ class TryInterceptor(Copier):
         """Return whether executing a repeatable call would do what the equal `earlier` call has done."""
         if earlier.kind == "decision":
             return True
-        if earlier.state != "known" or earlier.has_failed:
+        if earlier.state != "known" or earlier.has_failed or self._was_incomplete(earlier):
             return False
         if call.kind == "model":
             if self._writer.place.attempt > 1:
@@ -203,6 +227,10 @@ class TryInterceptor(Copier):
             return not (is_known and self._is_edited(call, earlier))
         has_same_world = earlier.after == self._progress.world and not self._progress.has_new_effect
         return has_same_world and not self._is_edited(call, earlier)
+
+    def _was_incomplete(self, earlier: EarlierCall) -> bool:
+        """Return True if a call inside `earlier` was pretended, which this try would make for real."""
+        return not self.pretend.keys() >= set(earlier.pretended)
 
     def _is_edited(self, call: NewCall, earlier: EarlierCall) -> bool:
         code = self._code.of_model() if call.kind == "model" else self._code.of_tool(call.name)
@@ -228,7 +256,7 @@ class TryInterceptor(Copier):
             self._note_reuse(place, call, decision.equal)
             return use_of(candidates[decision.equal])
         if not is_allowed and decision.same_key is None:
-            question = self._question([candidates[source] for source in decision.repeats])
+            question = self._question(call, [candidates[source] for source in decision.repeats])
             if question is not None:
                 return question
         progress.match(place, decision.same_key or [earlier.source for earlier in equal[:1]])
@@ -238,7 +266,7 @@ class TryInterceptor(Copier):
 
     def _may_answer(self, call: NewCall, earlier: EarlierCall) -> bool:
         """Return False if the outcome of an equal effect is missing, or is an error or a read of since edited code."""
-        if earlier.is_dropped:
+        if earlier.is_dropped or self._was_incomplete(earlier):
             return False
         if earlier.source == self._ledger.again:
             return True
@@ -247,14 +275,22 @@ class TryInterceptor(Copier):
         needs_same_code = earlier.has_failed or earlier.kind == "read"
         return not (needs_same_code and self._is_edited(call, earlier))
 
-    def _question(self, repeats: Sequence[EarlierCall]) -> AskApproval | None:
+    def _question(self, call: NewCall, repeats: Sequence[EarlierCall]) -> AskApproval | None:
+        about_pretending = self._question_about_pretending(call)
         guarding = (earlier for earlier in repeats if earlier.guards and earlier.source not in self._dismissed)
         labels = list(dict.fromkeys(earlier.label for earlier in guarding))[::-1]  # the newest first
         if labels:
             shown = ", ".join(labels[:_MOST_SHOWN])
             if len(labels) > _MOST_SHOWN:
                 shown += f" and {len(labels) - _MOST_SHOWN} more"
-            return AskApproval(already_called(shown))
+            reason = already_called(shown)
+            if about_pretending is not None:
+                reason += f" {about_pretending.reason}"
+            elif call.kind != "model" and not self._root.batch:
+                reason += f" {_HOW_TO_PRETEND.format(name=call.name)}"
+            return AskApproval(reason)
+        if about_pretending is not None:
+            return about_pretending
         if self._ledger.veto is not None:
             return AskApproval(_VETOES[self._ledger.veto])
         if self._is_unedited and not self._progress.has_new_message:  # or an unedited Run All could place an order
@@ -269,7 +305,7 @@ class TryInterceptor(Copier):
         if call.replay != "unsafe":
             return None
         self._progress.has_new_effect = True
-        return self._question(self._progress.unmatched())
+        return self._question(call, self._progress.unmatched())
 
     def _note_reuse(self, place: str, call: NewCall, source: str) -> None:
         progress = self._progress

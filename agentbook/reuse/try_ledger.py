@@ -26,7 +26,7 @@ from agentbook.history.exchanges import is_follow_up
 from agentbook.history.run_history import History
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.reuse import originals
-from agentbook.reuse.originals import Original, OriginalCall, Signature, journal_of
+from agentbook.reuse.originals import PRETEND, Original, OriginalCall, Signature, journal_of
 
 Kind = Literal["reply", "read", "write", "keyed", "compound", "unsafe", "decision"]
 """What a call does, as far as tries are concerned.
@@ -64,6 +64,7 @@ class EarlierCall(OriginalCall):
         key: its effect key, if it has one and has returned.
         after: the `Progress.world` in which it was made.
         has_asked: True if it is among the `asking_calls`.
+        pretended: the names of the calls inside it that were pretended.
         unused_for: how many tries have ended without using it. None if its variables and files are never dropped.
     """
 
@@ -76,6 +77,7 @@ class EarlierCall(OriginalCall):
     key: str | None = None
     after: int = 0
     has_asked: bool = False
+    pretended: tuple[str, ...] = ()
     unused_for: int | None = None
 
     @property
@@ -112,6 +114,7 @@ class Ledger(Original):
         veto: why every new effect needs an approval: the user has steered, stopped or refused a try, perhaps to
             prevent that effect; or a try was purged before its calls reached a ledger.
         harmless: the `Progress.harmless` of the previous try.
+        pretended: the names that earlier tries have pretended, and that none has executed since.
         has_had_effect: unused. The ledgers of 0.1.0 have it.
         fresh: the reads that the check before this try has executed.
         known: the request ids of the follow-ups that earlier tries have read.
@@ -122,6 +125,7 @@ class Ledger(Original):
     again: str | None = None
     veto: Veto | None = None
     harmless: list[str] = Field(default_factory=list[str])
+    pretended: list[str] = Field(default_factory=list[str])
     has_had_effect: bool = False
     fresh: list[OriginalCall] = Field(default_factory=list[OriginalCall])
     known: list[str] = Field(default_factory=list[str])
@@ -184,6 +188,7 @@ class Progress:
         harmless: the tools that were last called as reads or writes, whatever an earlier try has declared.
         last_reply: the source of each journal's latest model reply; empty if it is not known.
         has_new_message: True once the run has read a follow-up that no earlier try has.
+        seen: in a run that pretends, the names of the tools and steps that it is known to have.
         is_read: True once the calls that earlier holders have made are included.
     """
 
@@ -193,6 +198,7 @@ class Progress:
         self.harmless = set(ledger.harmless)
         self.last_reply: dict[str, str] = {}
         self.has_new_message = False
+        self.seen: set[str] = set()
         self.is_read = False
         self._ledger = ledger
         self._matches: dict[str, Sequence[str]] = {}
@@ -256,6 +262,7 @@ class Progress:
         """Note the recorded calls of a run and its sub-agents. Return those whose outcome may belong in a ledger."""
         compound = {_outermost(call) for call in calls if call.replay == "unsafe" and not call.source}
         made: list[MadeCall] = []
+        self.seen.update(call.name for call in calls if call.source == PRETEND)
         self.note_messages(call.key for call in calls if is_follow_up(call))
         for call in calls:
             if call.kind in ("model", "tool", "step") and _outermost(call) is call and originals.is_answerable(call):
@@ -397,9 +404,12 @@ class LedgerBuilder:
         self._messages = {str(typed.message["request_id"]): typed for typed in previous.messages}
         self._recent: set[str] = set()
         self._harmless = previous.harmless
+        self._pretended = set(previous.pretended)
         self._known = previous.known
 
-    def add_try(self, histories: Sequence[History], calls: Sequence[Call]) -> None:
+    def add_try(self, histories: Sequence[History], calls: Sequence[Call], pretended: Iterable[str]) -> None:
+        self._pretended -= {call.name for call in calls if call.status == "completed" and not call.source}
+        self._pretended.update(pretended)
         self._known = list(dict.fromkeys([*self._known, *(call.key for call in calls if is_follow_up(call))]))
         progress = Progress(self._previous)
         made = progress.read(calls)
@@ -446,6 +456,7 @@ class LedgerBuilder:
         approvals = {subject_of_approval(call.key): call for call in calls if call.kind == "question"}
         last_replies = {(item.call.run, item.call.key): item.call for item in made if item.kind == "reply"}
         asking = asking_calls(calls)
+        pretended = [(_outermost(call), call.name) for call in calls if call.source == PRETEND]
         for item in made:
             call = item.call
             source = source_of(call)
@@ -460,6 +471,7 @@ class LedgerBuilder:
             entry = _entry_of(item, approvals.get(call.key))
             entry.overlapped = call in parallel
             entry.has_asked = item.kind == "read" and call in asking
+            entry.pretended = tuple(name for enclosing, name in pretended if enclosing is call)
             entry.unused_for = 0 if _may_drop(entry, call) else None
             if item.replaces is not None:
                 self._entries[item.replaces.source] = entry
@@ -490,6 +502,7 @@ class LedgerBuilder:
             again=again,
             veto=self.veto,
             harmless=self._harmless,
+            pretended=sorted(self._pretended),
             fresh=list(fresh),
             known=self._known,
         )

@@ -155,6 +155,18 @@ class PydanticAgent(SessionAgent):
         return [*self.agent.toolsets, *self._options.get("toolsets", ())]
 
     @property
+    def tool_names(self) -> set[str]:
+        plain: list[Any] = [toolset for toolset in self._toolsets if isinstance(toolset, FunctionToolset)]
+        return {tool.name for tool in function_tools(plain)}  # a wrapper of a toolset may rename its tools
+
+    @property
+    def lists_all_tools(self) -> bool:
+        """False if a toolset or a capability may add tools, or if a tool with ``durable=False`` may run an agent."""
+        are_plain = all(isinstance(toolset, FunctionToolset) for toolset in self._toolsets)
+        may_delegate = any(tool.durable is False for tool in function_tools(self._toolsets))
+        return are_plain and not (may_delegate or "capabilities" in self._options)
+
+    @property
     def declared_tools(self) -> Sequence[Tool[..., object]]:
         return declared_tools(self._toolsets)
 

@@ -39,6 +39,7 @@ from agentbook.durable.journal.records import Question
 from agentbook.durable.journal.tool_results import denial_text
 from agentbook.durable.journal.workflow_records import CodeApproval
 from agentbook.models.plain_values import as_json
+from agentbook.reuse.copying import is_pretended
 from agentbook.reuse.forks import fork_of
 
 
@@ -193,7 +194,11 @@ class SessionApprovals:
             await self._steps.record(f"{self._names.local(self._names.peek_call(call))}/approved", None)
 
     async def check_unjournaled(self, call: AdapterCall) -> str | None:
-        """Admit a call that bypasses `AgentSession.tool`. Returns as `ask`. Raises UsageError if a fork holds it."""
+        """Admit a call that bypasses `AgentSession.tool`. Returns as `ask`. Raises UsageError if it must not run."""
+        if is_pretended(self._run.journal, call.name):
+            raise UsageError(
+                f"Cannot pretend {call.name}, because it is not journaled. Pretend the tools that it uses."
+            )
         is_fork = fork_of(self._run.journal) is not None
         if is_fork and await self._steps.on_run_loop(intercepted, self._run, "", replace(call, is_journaled=False)):
             raise UsageError(as_steps.UNJOURNALED.format(tool=call.name, run=self._run.id))

@@ -86,6 +86,17 @@ class BaseAgent(Declared):
         return {entry.name: entry for entry in self.tools}
 
     @property
+    def tool_names(self) -> set[str]:
+        """The names of the tools that are known before a run, with those of its sub-agents."""
+        below = (entry.agent.tool_names for entry in self.tools if isinstance(entry, SubAgent))
+        return set(self.toolbox).union(*below)
+
+    @property
+    def lists_all_tools(self) -> bool:
+        """True if a run can call no tool or step other than the `tool_names`."""
+        return False
+
+    @property
     def read_only(self) -> bool:
         """True if the agent is known to have no tool with an effect."""
         return False
@@ -379,6 +390,12 @@ class Agent(BaseAgent):
     def read_only(self) -> bool:
         """True if all its tools are safe, and none can start an unsafe step or another agent."""
         return not any(map(may_be_unsafe, self.toolbox.values()))
+
+    @property
+    def lists_all_tools(self) -> bool:
+        """False if a tool takes its `ToolCall`, with which it may start steps and agents."""
+        below = (entry.agent.lists_all_tools for entry in self.tools if isinstance(entry, SubAgent))
+        return all(below) and not any(entry.wants_call for entry in self.tools)
 
     def specs(self, initial: Mapping[str, StoredValue] | None = None) -> list[ToolSpec]:
         """Return the tool definitions for the model. With structured output, the last one is `final_answer`.

@@ -113,16 +113,22 @@ class TypedFork(Options):
     max_cost: float | None = _option("The limit on the cost of new model requests.", "COST")
 
     def change(self, code: object) -> ForkChange:
-        pretend: dict[str, object] = {}
-        for item in self.pretend or ():
-            name, has_value, text = item.partition("=")
-            if not has_value:
-                raise UsageError(f"Invalid --pretend {item!r}: expected NAME=VALUE.")
-            pretend[name] = json_or_text(text)
+        pretend = parse_pretend(self.pretend)
         at = None if self.at is None else TypedText(self.at).call
         budget = None if self.max_cost is None else Budget(max_cost=self.max_cost)
         values = _parsed(self, "value", "input")
         return ForkChange(self.id, at, code=code, live=self.live or (), pretend=pretend, budget=budget, **values)
+
+
+def parse_pretend(items: list[str] | None) -> dict[str, object]:
+    """Read the ``--pretend NAME=VALUE`` options of a magic. Raises `UsageError`."""
+    pretend: dict[str, object] = {}
+    for item in items or ():
+        name, has_value, text = item.partition("=")
+        if not has_value:
+            raise UsageError(f"Invalid --pretend {item!r}: expected NAME=VALUE.")
+        pretend[name] = json_or_text(text)
+    return pretend
 
 
 class TypedOutcome(Options):

@@ -428,7 +428,7 @@ def test_what_a_read_prints_appears_once(book, capsys):
 
 
 def test_reread_needs_a_cell(book):
-    with pytest.raises(ConfigError, match="reread=True needs cell="):
+    with pytest.raises(ConfigError, match="reread= and pretend= need cell="):
         book.start(planned_agent(), "go", run_id="ask", reread=True)
 
 
