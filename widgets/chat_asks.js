@@ -149,7 +149,7 @@ export class Asks {
     const label = (question.querySelector("b") ?? question).textContent;
     const detail = ask.detail ? make("div", { class: "ab-text" }, ask.detail) : undefined;
     const answers = make("div", { class: "ab-answers" });
-    const card = make("div", { class: `ab-ask ab-ask-${ask.kind}`, role: "group", tabindex: -1, "aria-label": label }, title, ...shown, ...inert(ask.difference ?? ""), detail, answers);
+    const card = make("div", { class: `ab-ask ab-ask-${ask.kind}`, role: "group", tabindex: -1, "aria-label": label }, title, ...shown, detail, ...inert(ask.difference ?? ""), answers);
     if (!["unreadable", "rerun"].includes(ask.kind)) this.choices(ask, answers);
     return card;
   }
@@ -172,6 +172,7 @@ export class Asks {
       const forRun = ask.runs_code ? [now("Allow for the rest of this run", { type: "approve_for_run" }, "ab-privileged")] : [];
       const edit = ask.fields ? [later(EDIT)] : [];
       decide(now("Approve", { type: "approve" }), later(DENY), ...forRun, ...edit, ...pretend);
+      if (ask.keep) answers.prepend(now("Keep the earlier one", { type: "keep" }));
     } else if (ask.kind === "budget") answers.replaceChildren(later(RAISE));
     else if (ask.kind === "limit") answers.replaceChildren(later({ ...RAISE, ask: `New ${ask.subject}` }));
     else if (ask.kind === "suspended") answers.replaceChildren(now("Resume here", { type: "resume" }));
@@ -192,8 +193,9 @@ export class Asks {
       field.addEventListener("keydown", (event) => event.key === "Enter" && !event.isComposing && act());
       answers.replaceChildren(field, make("button", { type: "button", onclick: act }, "Answer"));
     }
-    // An unknown outcome or a refused call has no default action.
-    if (!["halt", "unknown", "mismatch"].includes(ask.kind)) answers.querySelector("button").classList.add("ab-primary");
+    // An unknown outcome or a refused call has no default action, and a possible duplicate is never the default.
+    const mayDuplicate = ask.difference && !ask.keep;
+    if (!["halt", "unknown", "mismatch"].includes(ask.kind) && !mayDuplicate) answers.querySelector("button").classList.add("ab-primary");
     answers.append(this.more(further), ...further);
     settle(answers);
   }

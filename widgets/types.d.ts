@@ -159,6 +159,7 @@ declare namespace ab {
     runs_code: boolean;
     held: Pieces | null;
     difference: string | null;
+    keep: boolean;
     html: string | null;
   }
 

@@ -123,12 +123,12 @@ class Check(DryRun):
     ) -> None:
         fields = {name: getattr(run, name) for name in _KEPT_FIELDS}
         step = StepSnapshot(loop=run.step.loop, self_timed=True)
-        as_try = Try(pretend=pretended_in(run))
-        first = RunSnapshot(**fields, driver="parent", created=now_of(live), step=step, as_try=as_try)
+        first = RunSnapshot(**fields, driver="parent", created=now_of(live), step=step, as_try=Try())
         super().__init__(Overlay(live), redactor, first, agent)
         self.earlier.copier = partial(_CheckInterceptor, self)
         self.agent = agent
         self.past = past
+        self.pretend = pretended_in(run)
         self.reads = reads
         self.has_reached_exchange = not past.original.path
         self._has_read_following = False
@@ -233,7 +233,7 @@ class _CheckInterceptor(Copier):
     """Decides the calls of one journal of a check. A call that it does not permit or answer is held by `Check`."""
 
     def __init__(self, check: Check, writer: Writer, code: TurnCode | None) -> None:
-        super().__init__(check.past.original, writer, pretended_in(check.run))
+        super().__init__(check.past.original, writer, check.pretend)
         self._check = check
         self._past = check.past
         self._place = writer.place

@@ -198,7 +198,8 @@ class TryInterceptor(Copier):
         """Execute a read, or take its outcome from the check. If it fails now, keep the result of `earlier`."""
         signature = self.signature(call)
         fresh = None
-        if not self._progress.has_new_effect and self._writer.place.attempt == 1:
+        may_have_changed = self._progress.has_new_effect or self._writer.fold.facts.questions  # an answer takes time
+        if not may_have_changed and self._writer.place.attempt == 1:
             fresh = next((it for it in self._ledger.fresh if (it.place, it.signature) == (place, signature)), None)
         if earlier is None:
             return Reread(lambda _: None, fresh and use_of(fresh))

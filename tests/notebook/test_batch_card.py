@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 EVALUATION = """
@@ -172,4 +174,4 @@ def test_the_card_says_whether_its_rows_have_read_again(kernel):
     assert any("checking the recorded answers, 2 left" in told.get("head", "") for told in kernel.told(cell.batch))
     assert "Checking the recorded answer:" not in str(cell.displays)
     assert "Ran again because the result of `stock` changed." in cell.card
-    assert "If `stock` varies by itself, declare it with cache=True." in kernel.execute(evaluate).card
+    assert re.search("If `stock` .* ORDER BY.* cache=True", kernel.execute(evaluate).card)

@@ -16,7 +16,7 @@ Expectation = Literal["fresh", "kept", "cached", "unread", "told", "same", "old 
 ``kept``, ``cached``, ``unread``: it gives the recorded answer and names the tool. ``--reread`` gives the new answer.
 ``told``: the tool is not declared read-only. Unless the answer is fresh, the cell says so.
 ``same``: it gives the recorded answer, and pays nothing.
-``old reads``: it gives a new answer with the recorded results, because an effect has changed what they read.
+``old reads``: it gives a new answer with the recorded results of a cached read, which an effect has changed since.
 ``varies``: a read or request differs each time. The cell pays, and says what to look for.
 ``asks``: the model wants a new effect, which waits for an approval.
 ``answered``: a tool has asked the user, who is not asked again.
@@ -485,9 +485,10 @@ def refunds() -> list[Row]:
         for lookups, message in (("before and after", "Refund the lamp, and check."), ("before", "Refund the lamp.")):
             name = f"{shop} shop, lookup {lookups}"
             before = (*cells, REFUNDING)
-            edited = (*cells, REFUNDING.replace(*KINDER))
             rows.append(unedited(f"{name}, restart", *before, restart=True, message=message))
-            rows.append(Row(f"{name}, prompt edited", before, edited, "old reads", restart=True, message=message))
+            cached = tuple(cell.replace("read_only=True", CACHED) for cell in before)
+            edited = (*cached[:-1], REFUNDING.replace(*KINDER))
+            rows.append(Row(f"{name}, prompt edited", cached, edited, "old reads", restart=True, message=message))
     return rows
 
 

@@ -317,6 +317,16 @@ test("an approval is given or denied, with why", () => {
   assert.equal(model.last("deny").text, "too much");
 });
 
+test("keeping the earlier call comes first, and a possible duplicate is never the default", () => {
+  const held = { ...halt, kind: "approval", difference: "<div>other arguments</div>" };
+  assert.equal(open({ asks: [held] }).el.querySelector(".ab-ask .ab-primary"), null);
+  const { model, el } = open({ asks: [{ ...held, keep: true }] });
+  const first = el.querySelector(".ab-ask button");
+  assert.deepEqual([first.textContent, first.className], ["Keep the earlier one", "ab-primary"]);
+  first.click();
+  assert.equal(model.last("keep").subject, halt.subject);
+});
+
 const approval = (subject, title = `May pay(to="${subject}") run?`) => ({ ...halt, kind: "approval", subject, title });
 const click = (node, detail = 1) => node.dispatchEvent(new dom.window.MouseEvent("click", { bubbles: true, detail }));
 

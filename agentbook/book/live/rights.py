@@ -23,6 +23,7 @@ RIGHTS: dict[str, ViewRight] = {
     "answer": "talk",
     "approve": "talk",
     "deny": "talk",
+    "keep": "talk",
     "stop": "talk",
     "resolve": "run",
     "rule": "run",

@@ -9,7 +9,10 @@ from dataclasses import replace
 from pydantic import JsonValue
 
 from agentbook.base import codec
+from agentbook.base.errors import OperationRejected
 from agentbook.base.ids import OPENING, try_id, try_number
+from agentbook.book.commands import operations
+from agentbook.book.runtime.core import Core
 from agentbook.book.tries import OtherEffect, TryReuse, reuse_of, tries_among
 from agentbook.durable.calls.rereads import Checked, WhyNotRun, why_kept
 from agentbook.durable.journal.approval_requests import argument_lines, key_of_approval, name_in
@@ -220,15 +223,41 @@ class _Comparer:
             if EARLIER_TRY not in question.prompt or question.input is None:
                 continue
             arguments = _arguments(codec.plain(question.input))
-            for effect in effects:
+            tool = name_in(question.prompt)
+            of_tool = [effect for effect in effects if effect.label.partition("(")[0] == tool]
+            for effect in of_tool:
                 found = await self._source_call(effect.source)
-                if found is None or found[1].name != name_in(question.prompt):
+                if found is None:
                     continue
                 changes = changes_between(_arguments(found[1].input), arguments)
                 if key not in held or len(changes) <= len(held[key].changes):
                     maker = words.maker(effect.source, self._run.run)
-                    held[key] = ArgumentDifference(found[1].name, maker, already_called(effect.label), changes)
+                    result = _result_of(found[1]) if len(of_tool) == 1 else None
+                    held[key] = ArgumentDifference(tool, maker, already_called(effect.label), changes, result)
         return held
+
+
+def _result_of(call: Call) -> codec.Encoded | None:
+    """Return a call's result, unless it has none, or has also changed variables, which an approval cannot supply."""
+    if call.end is None or call.status != "completed" or call.end.report.changed:
+        return None
+    return codec.Encoded(call.end.value)
+
+
+async def keep_earlier(core: Core, run: str, subject: str, by: str | None) -> None:
+    """Answer the approval of a call with the result of the one earlier call that it may replace.
+
+    Raises:
+        OperationRejected: (``moved_on``) The call does not wait, or there is no single such result.
+    """
+    reader = TryReader(core.connection)
+    await reader.read((await storage.require(core.connection, run)).snapshot)
+    difference = reader.facts and reader.facts.held.get(subject)
+    if difference is None or difference.result is None:
+        raise OperationRejected(f"Call {subject:.200} of run {run} has no earlier result to keep now.", "moved_on")
+    reason = f"kept the result of {difference.maker}"
+    result = codec.decode(difference.result.stored)
+    await operations.decide(core, run, subject, True, by=by, reason=reason, value=result)
 
 
 def _in_brief(sections: Mapping[str, str], other: Mapping[str, str]) -> dict[str, str]:

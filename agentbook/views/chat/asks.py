@@ -37,14 +37,17 @@ def approval(prompt: str, *, unsafe: bool = False, runs_code: bool = False, know
     if request is None:
         title, *lines = recorded.split("\n  ")
         shown = _title(title, unsafe)
-        shown += "".join(f'<div class="ab-reason">{values.marked(line)}</div>' for line in lines)
+        shown += "".join(map(_reason, lines))
     else:
         shown = _title(f"May {request.name} run?", unsafe)
-        if request.reason not in ("", known_reason):
-            shown += f'<div class="ab-reason">{values.marked(request.reason)}</div>'
+        shown += _reason(request.reason.removeprefix(known_reason).strip())
         if request.arguments:
             shown += values.exact(request.arguments, runs_code=runs_code)
     return shown + warning(prompt.removeprefix(recorded).strip())
+
+
+def _reason(text: str) -> str:
+    return f'<div class="ab-reason">{values.marked(text)}</div>' if text else ""
 
 
 def warning(text: str) -> str:
@@ -52,14 +55,13 @@ def warning(text: str) -> str:
 
 
 def earlier_approval(prompt: str, *, runs_code: bool) -> str | None:
-    """Render an approval in the conversation. Its arguments are folded, because the call's row has them too."""
+    """Render an approval in the conversation. Its reason and arguments are folded, because it has been decided."""
     request = read_prompt(prompt)
     if request is None:
         return None
-    reason = f" ({request.reason})" if request.reason else ""
-    title = values.marked(f"May {request.name} run?{reason}")
+    title = values.marked(f"May {request.name} run?")
     arguments = values.exact(request.arguments, values.SAVED, runs_code=runs_code)
-    return f'<details class="ab-disclosure"><summary>{title}</summary>{arguments}</details>'
+    return f'<details class="ab-disclosure"><summary>{title}</summary>{_reason(request.reason)}{arguments}</details>'
 
 
 def about_call(ask: Ask, fields: Mapping[str, JsonValue]) -> Ask:

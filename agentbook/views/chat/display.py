@@ -443,7 +443,7 @@ def _html_ask(ask: Ask) -> str:
     choices = " · ".join(label for label, _ in ask.choices)
     more = "".join(values.lines(text) for text in (ask.detail, choices) if text)
     title = ask.html or f'<b class="ab-text">{escape(ask.title)}</b>'
-    return f'<div class="ab-ask ab-ask-{ask.kind}" role="group">{title}{ask.difference or ""}{more}</div>'
+    return f'<div class="ab-ask ab-ask-{ask.kind}" role="group">{title}{more}{ask.difference or ""}</div>'
 
 
 def _html_input(message: InputStatus) -> str:

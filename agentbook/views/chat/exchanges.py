@@ -141,7 +141,8 @@ def _with_difference(ask: Ask, facts: TryFacts) -> Ask:
         return ask
     difference = facts.held[ask.subject]
     html = approval(ask.title, unsafe=ask.unsafe, runs_code=ask.runs_code, known_reason=difference.reason)
-    return replace(ask, html=with_position(html, ask.position), difference=difference.html())
+    html = with_position(html, ask.position)
+    return replace(ask, html=html, difference=difference.html(), keep=difference.result is not None)
 
 
 def _with_note(chat: Chat, message: str | None) -> Chat:

@@ -158,6 +158,7 @@ class Ask:
         runs_code: whether an approval may allow its tool for the rest of the run.
         held: for a call that a fork holds, the text that replaces `title`; empty if `title` is shown.
         difference: for a call that a try holds, the HTML that compares it with an earlier call.
+        keep: whether the approval may return that earlier call's result.
         html: the title and the fields of a request that is about a call.
         lines: the same as text.
         position: the position of the call, if it is known.
@@ -177,6 +178,7 @@ class Ask:
     runs_code: bool = False
     held: Pieces | None = None
     difference: str | None = None
+    keep: bool = False
     html: str | None = None
     lines: str = field(default="", compare=False)
     position: str = field(default="", compare=False)

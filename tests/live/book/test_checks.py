@@ -183,11 +183,12 @@ def test_an_update_replaces_a_try_that_waits_for_an_approval(book, agent):
 
 
 @routes
-def test_the_try_of_an_edited_prompt_uses_changed_data(book, agent):
-    answer(book, agent("read price", read=look))
+@pytest.mark.rule("a-try-reads-current-data")
+def test_the_try_of_an_edited_prompt_uses_changed_data_even_after_an_effect(book, agent):
+    answer(book, agent("read price", "mail a", read=look))
     data["price"] = "12"
 
-    assert answer(book, agent("read price", read=look, style="kind")) == "12"
+    assert answer(book, agent("read price", "mail a", read=look, style="kind")) == "12; sent a"
 
 
 @routes
@@ -198,8 +199,7 @@ def test_a_result_that_the_run_has_seen_after_its_own_effect_is_not_reported(boo
 
     assert verdict(book, first, agent(*plan, read=look, mail=sell)).checked.kept == {}
     edited = start(book, agent(*plan, read=look, mail=sell, style="kind"))
-    assert edited.wait(DEADLINE) == "3; sold; 2"
-    assert [call.end.record.kept for call in edited.calls() if call.name == "read"] == [None, None]
+    assert edited.wait(DEADLINE) == "2; sold; 2"
 
 
 @routes
@@ -210,6 +210,18 @@ def test_a_read_that_fails_now_is_reported_and_not_used(book, agent):
     with pytest.warns(AgentbookWarning, match=r"`read` now fails \(KeyError: 'price'\)"):
         assert answer(book, clerk) == "10"
     assert logged("request") == []
+
+
+@pytest.mark.rule("update-reads-again")
+def test_no_try_after_an_update_returns_a_cached_result_from_before_it(book):
+    more = [tool(read_only=True, cache=True, name="search")(look)]
+    answer(book, planned_agent("search price", more=more))
+    answer(book, planned_agent("search stock", more=more))
+    data["price"] = "12"
+
+    answer(book, planned_agent("search stock", more=more), reread=True)
+
+    assert answer(book, planned_agent("search price", more=more)) == "12"
 
 
 def test_a_cached_read_that_had_failed_is_executed_again(book):

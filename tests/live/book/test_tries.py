@@ -93,10 +93,10 @@ def test_an_undo_is_free_although_the_first_try_is_purged(book, agent):
     answer(book, agent("read", style="other"))
     book.purge("ask")
     answer(book, agent("mail a", style="third"))
-    log.clear()
+    before = len(log)
 
     assert answer(book, agent("mail a", "read")) == first
-    assert log == ["read"]
+    assert log[before:] == ["read"]
 
 
 @pytest.mark.rule("a-try-repeats-no-effect")

@@ -1,15 +1,16 @@
 """What the card of a try says: why it ran, what it has reused, and what only other tries have done."""
 
 import re
+from pathlib import Path
 from typing import get_args
 
 import pytest
 from support import planned_agents
 from support.deadlines import DEADLINE
-from support.planned_agents import edited_mail, edited_read, planned_agent
+from support.planned_agents import edited_mail, edited_read, logged, planned_agent, planned_pydantic_agent
 from support.processes import wait_until
 
-from agentbook import load
+from agentbook import OperationRejected, load, tool
 from agentbook.base.ids import CELL_REQUEST, OPENING
 from agentbook.book import tries
 from agentbook.book.live.chat_actions import act
@@ -165,19 +166,27 @@ def test_an_edited_effect_says_that_it_keeps_its_result(book):
     assert "read_only=True" in render_html(card(second))
 
 
+def read_file(text: str) -> str:
+    """Read a file."""
+    return Path(text).read_text()
+
+
 @pytest.mark.rule("a-kept-read-is-reported")
-def test_a_try_that_keeps_a_changed_read_says_so_in_its_line_its_row_and_the_log(book, caplog):
-    answered(book, planned_agent("read", "mail a"))
+def test_a_try_that_keeps_a_failing_read_says_so_in_its_line_its_row_and_the_log(book, caplog, tmp_path):
+    file = tmp_path / "stock"
+    file.write_text("3")
+    answered(book, planned_agent(f"read {file}", read=read_file))
+    file.unlink()
 
-    second = answered(book, planned_agent("read", "mail a", style="Be brief."))
+    second = answered(book, planned_agent(f"read {file}", read=read_file, style="Be brief."))
 
-    assert [call.name for call in second.calls() if call.kept == "changed"] == ["read"]
+    assert [call.name for call in second.calls() if call.kept == "fails"] == ["read"]
     line = str(card(second)).splitlines()[1]
-    assert line.startswith("⚠ `read` now returns something else,")
+    assert line.startswith("⚠ `read` now fails,")
     assert "--reread" in line
-    assert "\n      read now returns something else," in str(card(second))
-    assert "⚠ <code>read</code> now returns" in render_html(card(second, OPENING))
-    assert caplog.text.count("Run ask--try2: `read` now returns something else,") == 1
+    assert "\n      read now fails," in str(card(second))
+    assert "⚠ <code>read</code> now fails" in render_html(card(second, OPENING))
+    assert caplog.text.count("Run ask--try2: `read` now fails,") == 1
 
 
 def test_the_line_on_reads_is_short_and_inert_whatever_the_names_and_errors():
@@ -207,6 +216,39 @@ def test_a_held_call_is_compared_with_the_earlier_one_which_is_listed_until_it_i
 
     book.core.service.call(act, second, {"type": "dismiss", "source": "ask#1.1"})
     assert card(second).frame.tries.effects == ()
+
+
+@pytest.mark.parametrize("agent", [planned_agent, planned_pydantic_agent], ids=["Agent", "Pydantic AI"])
+def test_keeping_the_earlier_call_returns_its_result_and_that_call_still_guards_later_tries(book, agent):
+    answered(book, agent("mail a"))
+
+    for wording in "bc":
+        run = book.start(agent(f"mail {wording}"), "go", cell="ask")
+        run.pending(DEADLINE)
+        (ask,) = card(run).asks
+        assert ask.keep
+        assert "--pretend mail=" in ask.html
+        book.core.service.call(act, run, {"type": "keep", "subject": ask.subject})
+        assert run.wait(DEADLINE) == "sent a"
+
+    assert logged("mail") == ["mail a"]
+    assert "kept the result of try 1" in str(card(run))
+    assert "already called" not in str(card(run))
+    assert "<summary>May mail run?</summary>" in render_html(card(run))
+
+
+@pytest.mark.parametrize("earlier", ["mail a + mail b", "mail bounce", "mail timeout", "post a"])
+def test_only_the_result_of_a_single_earlier_call_of_the_tool_can_be_kept(book, earlier):
+    more = [tool(replay="unsafe", name="post")(edited_mail)]
+    answered(book, planned_agent(earlier, more=more))
+    second = book.start(planned_agent("mail c", more=more), "go", cell="ask")
+    wait_until(lambda: second.status == "waiting")
+
+    (ask,) = (ask for ask in card(second).asks if ask.kind == "approval")
+
+    assert not ask.keep
+    with pytest.raises(OperationRejected, match="no earlier result to keep"):
+        book.core.service.call(act, second, {"type": "keep", "subject": ask.subject})
 
 
 def test_a_long_held_call_does_not_list_the_earlier_one_among_its_arguments(book):
