@@ -1,4 +1,4 @@
-"""Whatever a user edits, runs, steers, approves, kills or purges, cells show the current code and repeat no effect.
+"""Whatever a user edits, runs, interrupts, approves, kills or purges, cells show the current code and repeat no effect.
 
 `support/edited_notebooks.py` has the actions and the invariants. A failure lists the actions. ``SEED=…`` repeats it.
 """
@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 from support import tiers
-from support.edited_notebooks import ONLY_READS, PAYS_IF_ODD, SEES_ITS_PAYMENT, Source, User, UserOfVsCode
+from support.edited_notebooks import ONLY_READS, PAYS_IF_ODD, REWORDING, SEES_ITS_PAYMENT, Source, User, UserOfVsCode
 from support.kernels import Kernel
 
 STEPS = 10 if tiers.EXHAUSTIVE or os.environ.get("EDITED_NOTEBOOKS") or os.environ.get("SEED") else 4
@@ -25,8 +25,11 @@ OPENINGS = [
     (Source(approve=True), "deny"),
     (Source(), "kill"),
     (SEES_ITS_PAYMENT, "run_all"),
+    (REWORDING, "run_all"),
+    (REWORDING, "interrupt"),
+    (replace(REWORDING, pretends=True), "toggle_pretend"),
 ]
-"""A steer, a denial or a kill must sometimes come first. Once all bills are paid, any other payment asks anyway."""
+"""A steer, a denial, a stop or a kill must sometimes come first. Once all bills are paid, any payment asks anyway."""
 
 
 @pytest.fixture

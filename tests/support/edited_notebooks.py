@@ -5,7 +5,11 @@ and each order has two bills, which the agent or its sub-agent may pay. An edit 
 
 **A bill is paid only with a permission, which the payment uses up.** Each bill starts with one. A steer or a denial
 takes it away. An approval and Run it again give one for exactly their amount, and ``--again`` for any amount.
-If only data has changed, a payment needs an approval.
+If only data has changed, a payment needs an approval. With ``--pretend`` there is no payment, and the first one after
+it needs an approval.
+
+**A try has the results that its tools have just returned**, unless a read fails, is cached or precedes an edited
+message.
 
 **An answer is that of a fresh book, except for the reads that its card names.** The tools read a file, a database, a
 variable and the payments. A result needs no mention if the conversation has the new one on the other side of a payment.
@@ -22,10 +26,11 @@ from dataclasses import dataclass, replace
 from itertools import count
 from typing import NamedTuple
 
-from agentbook import Book, Run
+from agentbook import Book, OperationRejected, Run
 from agentbook.base.ids import first_try, root_of, try_number
+from agentbook.book.live.chat_actions import act
 from agentbook.durable.runs import storage
-from support.agents.paying_clerk import SPRUNG, TRAP, calls_in, status_of, store_data
+from support.agents.paying_clerk import REWORDS, SPRUNG, TRAP, calls_in, status_of, store_data
 from support.kernels import Cell, Kernel
 from support.vs_code import Document
 from support.widget_requests import ask
@@ -51,17 +56,17 @@ trap_failpoints()
 _TOOLS = """
 def cost(item, reader):
     amount = len(item) * rate + {tax} + extras["box"] + surcharge()
-    happen("read", reader, item)
+    happen("read", reader, item, amount)
     return amount
 
 
 @tool(read_only=True)
-def price(item: str) -> int:
+def price(item: str, note: str = "") -> int:
     return cost(item, "price")
 
 
 @tool(read_only=True, cache=True)
-def quote(item: str) -> int:
+def quote(item: str, note: str = "") -> int:
     return cost(item, "quote")
 
 
@@ -71,15 +76,15 @@ def status(order: str) -> str:
 
 
 @tool(replay="unsafe", approve={approve})
-def pay(bill: str, amount: int) -> str:
+def pay(bill: str, amount: int, note: str = "") -> str:
     happen("effect", bill, amount, {bank!r})
     return f"paid {{amount}}"
 """
 
 _AGENTS = """
-helper = Agent("helper", model=think, tools=[price, quote, pay], instructions="{helper_style}: {helper_plan}")
+helper = Agent("helper", model=think, tools=[price, quote, pay], instructions="{helper_style}: {helper_plan}{wording}")
 tools = [price, quote, status, pay, sub_agent("helper", "Delegate.", helper)]
-clerk = Agent("clerk", model=think, tools=tools, instructions="{style}: {plan}")
+clerk = Agent("clerk", model=think, tools=tools, instructions="{style}: {plan}{wording}")
 """
 
 
@@ -107,6 +112,8 @@ class Source:
     item: str = "tea"
     tax: int = 0
     approve: bool = False
+    pretends: bool = False
+    wording: str = ""
     bank: str = "north"
     style: str = "Dear"
     plan: str = "price goods helper"
@@ -126,7 +133,8 @@ class Source:
             return f"for output in book.map({arguments})['output']: print('row', output)"
         message = f"{CONVERSATION[name]} {getattr(self, name)}"
         if name == "turn":
-            return f"%%turn clerk {options}\n{message}"
+            pretend = "--pretend pay=pretended" if self.pretends else ""
+            return f"%%turn clerk -o run {pretend} {options}\n{message}"
         return f"%followup {options} {message}"
 
     def cost(self, item: str) -> str:
@@ -163,14 +171,18 @@ class Source:
             elif step == "helper":
                 results.append(self._follow(self.helper_style, self.helper_plan, message, reads, steps))
             elif amount % 2 or not step.endswith("?"):
-                results.append(f"paid {amount}")
-                steps.append(Step(cell, "pay", order))
+                if self.pretends and cell != "batch":
+                    results.append("pretended")
+                else:
+                    results.append(f"paid {amount}")
+                    steps.append(Step(cell, "pay", order))
         return f"{style} {order} ({', '.join(results)})"
 
 
 ONLY_READS = Source(plan="price helper", helper_plan="price")
 PAYS_IF_ODD = Source(plan="price quote goods?", helper_plan="price")
 SEES_ITS_PAYMENT = Source(plan="status price goods status helper", helper_plan="quote")
+REWORDING = Source(wording=REWORDS)
 
 _PLANS = ["price goods helper", "helper price goods", "price", "goods price", "price fee goods", "quote goods? price"]
 _DATA = ("file", "database", "box", "is_down")
@@ -184,6 +196,7 @@ _EDITS = {
     "helper_style": ("agents", ["Hi", "Hey"]),
     "plan": ("agents", [*_PLANS, PAYS_IF_ODD.plan, SEES_ITS_PAYMENT.plan]),
     "helper_plan": ("agents", ["price fee", "price", "fee price", "quote fee?"]),
+    "pretends": ("turn", [False, True]),
     "turn": ("turn", ["{item}", "coffee"]),
     "second": ("second", ["rice", "salt", "pepper"]),
     "third": ("third", ["{item}", "flour"]),
@@ -219,7 +232,12 @@ class User:
         self._permitted: dict[str, int | None] = {}
         self._approved: set[str] | None = None  # a set while every payment needs an approval
         self._has_outdated_work = False  # data has changed under an unfinished run
+        self._is_pretending = False
+        self._was_pretending = False  # until a real payment of the conversation is approved
         self._checked = 0
+        self._settled_at = 0  # like the next two, a number of `calls`
+        self._updated_at = 0
+        self._started_at: dict[str, int] = {}
         self._new_rates = count(10)
         self._answered: set[str] = set()
         self._ended: set[str] = set()
@@ -239,15 +257,16 @@ class User:
     def act_at_random(self, steps: int) -> None:
         actions = [self.edit, self.edit, self.edit, self.undo, self.run_cell, self.run_all, self.kill, self.kill]
         actions += [self.overtake, self.purge, self.again, self.run_it_again]
-        actions += [self.change_data, self.change_data, self.edit_data, self.outage, self.reread]
+        actions += [self.change_data, self.change_data, self.edit_data, self.outage, self.reread, self.update]
         if not self._only_reads:
-            actions += [self.approve, self.deny, self.steer]
+            actions += [self.approve, self.deny, self.steer, self.interrupt, self.keep, self.toggle_pretend]
         for step, action in enumerate(random.Random(self._seed).sample(actions, steps)):
             # A race may change how many numbers an action draws, which must not change the later actions.
             self._random = random.Random(f"{self._seed} {step}")
             print(f"{step + 1}. {action.__name__}")
             action()
             self._settle()
+            self._check_variable()
         self.run_all()
 
     def edit(self, **values: object) -> None:
@@ -301,6 +320,56 @@ class User:
         if answers and is_finished and self.is_comparable:
             assert [step for step in self._stale(answers) if step.tool != "status"] == [], "--reread has kept a read"
 
+    def update(self) -> None:
+        """Change the data, and press the button on the first card."""
+        self.run_all("--wait", approves=True)
+        self.edit_data()
+        self._updated_at = len(self.calls())
+        with self._only_approved_payments():
+            reply = ask(self.kernel, self._cells["turn"].chat, type="update")
+            assert reply["type"] == "done", reply
+            self._settle()
+        self._check_variable()
+
+    def toggle_pretend(self) -> None:
+        """Add or remove ``--pretend``, and tune the agent."""
+        self.edit(pretends=not self.source.pretends)
+        self._settle()
+        self.edit(style=f"Sir{len(self._earlier_sources)}")
+        self.run_all()
+
+    def keep(self) -> None:
+        """Answer the calls that ask with the results of the earlier ones, where that is offered."""
+        self._edit_rate()
+        self._execute("agents")
+        self._execute("turn")
+        self._settle()
+        for item in self._approvals(self._newest()):
+            with suppress(OperationRejected):
+                self.book.core.service.call(act, self._newest(), {"type": "keep", "subject": item.subject})
+                self._note(f"keep in {item.run}: {item.prompt}")
+                self._answered.add(item.subject)
+                self.is_comparable = False
+
+    def interrupt(self) -> None:
+        """Press the stop button while the cell waits for a read."""
+        self._catch_up()
+        self._edit_rate()
+        with self._trap("read", kills=False):
+            cell = self._begin("turn", "--wait")
+            self._until(lambda: cell.has_ended or (cell.displays and (self._is_sprung or self._is_idle())))
+            if not self._is_sprung and not self._approvals(self._newest()):
+                return
+            self._note("interrupt")
+            self.kernel.interrupt()
+            assert cell.wait().errors, "the cell was not interrupted"
+            self._check_payments()
+            for bill in _bills("A"):
+                self._permitted.pop(bill, None)
+        self._cells["turn"] = cell
+        self.is_comparable = False
+        self._until(lambda: self._newest().status == "completed")
+
     def run_all(self, options: str | None = None, *, approves: bool | None = None) -> list[str]:
         """Run all cells twice. Return the answers, unless the user is asked for something."""
         if options is None:
@@ -312,7 +381,7 @@ class User:
         first_cells = dict(self._cells)
         before = self.calls()
         runs = self._ids()
-        self._execute_all(options, approves=approves)
+        self._execute_all(options, approves=approves, reads_variable=True)
         self._settle()
         made = [call for call in self.calls()[len(before) :] if call[:2] != ["read", "price"]]
         assert made == [], "the second Run All has made calls other than uncached reads"
@@ -489,17 +558,49 @@ class User:
         source = self.source
         store_data(self.kernel.folder, file=source.file, database=source.database, is_down=source.is_down)
 
-    def _execute_all(self, options: str, *, approves: bool | None = None) -> None:
+    def _execute_all(self, options: str, *, approves: bool | None = None, reads_variable: bool = False) -> None:
         self._note(f"Run All {options}")
         for name in (*DEFINITIONS, *CONVERSATION, "batch"):
             cell = self._send(name, options)
             self._finish(name, cell, decides=bool(options), approves=approves)
+            if reads_variable and name in CONVERSATION and self.is_comparable and not self._approvals():
+                assert self._printed("run.wait()") == cell.answer, "the variable has the answer of another cell"
+
+    def _printed(self, expression: str) -> str:
+        return self.kernel.execute(f"print({expression})", cellId="scratch").text.strip()
+
+    def _check_variable(self) -> None:
+        if "turn" in self._cells and self._newest() is not None:
+            assert self._printed("run.id") == self._newest().id, "the variable names an earlier try"
+
+    def _check_reads(self) -> None:
+        """Compare the reads in the journal of the conversation's newest try with those that the tools have logged."""
+        run = self._newest()
+        logged = self.calls()
+        started_at = self._started_at.setdefault(run.id, self._settled_at) if run else 0
+        self._settled_at = len(logged)
+        if run is None:
+            return
+        copies_above = self.book.core.snapshot_of(run.id).as_try.starts_at
+        for call in run.calls():
+            is_read = call.name in ("price", "quote") and call.status == "completed"
+            if not is_read or call.kept == "fails" or (call.is_copied and copies_above):
+                continue
+            since = min(self._updated_at, started_at) if call.name == "quote" else started_at
+            assert ["read", call.name, call.input["item"], call.output] in logged[since:], f"{call} has old data"
 
     def _begin(self, name: str, options: str = "") -> Cell:
         self._note(f"run {name} {options}")
         return self._send(name, options)
 
     def _send(self, name: str, options: str) -> Cell:
+        if name == "turn":
+            self._check_payments()
+            self._is_pretending = self.source.pretends
+            self._was_pretending = self._is_pretending or (self._was_pretending and options != "--again")
+        return self._submit(name, options)
+
+    def _submit(self, name: str, options: str) -> Cell:
         return self.kernel.begin(self.source.cell(name, options), cellId=name)
 
     def _execute(self, name: str, options: str = "") -> None:
@@ -534,6 +635,7 @@ class User:
     def _settle(self) -> None:
         self._until(self._is_idle)
         self._check_payments()
+        self._check_reads()
 
     def _is_idle(self) -> bool:
         for run in self._runs():
@@ -592,6 +694,7 @@ class User:
                 self._permitted[bill] = item.input["amount"]
             if self._approved is not None:
                 self._approved.add(bill)
+            self._was_pretending &= not _is_of_turn(item.run)
             run.approve(item.subject)
         else:
             self._permitted.pop(bill, None)
@@ -605,6 +708,9 @@ class User:
         payments = [call for call in self.calls() if call[0] == "effect"]
         for _, bill, amount, _ in payments[self._checked :]:
             self._note(f"  -> {bill} is paid: {amount}")
+            if bill in _bills(*CONVERSATION.values()):
+                assert not self._is_pretending, f"{bill} was paid in spite of --pretend"
+                assert not self._was_pretending, f"{bill} was paid unasked after --pretend"
             assert bill in self._permitted, f"{bill} was paid without a permission"
             assert self._approved is None or bill in self._approved, f"{bill} was paid after no edit, unasked"
             assert self._permitted.pop(bill) in (amount, ANY_AMOUNT), f"{bill} was permitted with another amount"
@@ -656,7 +762,7 @@ class UserOfVsCode(User):
         self._note("save")
         self._document.save()
 
-    def _send(self, name: str, options: str) -> Cell:
+    def _submit(self, name: str, options: str) -> Cell:
         self._editor[name].source = self.source.cell(name, options)
         if self._saving.random() < 0.05:
             self._save()

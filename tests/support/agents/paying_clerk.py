@@ -23,6 +23,9 @@ TRAP = "trap.json"
 
 SPRUNG = "sprung.json"
 
+REWORDS = " Use your own words."
+"""The end of instructions with which the model's arguments depend on the style, as those of a real model do."""
+
 
 def store_data(folder: Path, *, file: int, database: int, is_down: bool) -> None:
     """Write what `surcharge` reads. A call in flight never sees half of a file."""
@@ -88,7 +91,8 @@ def trap_failpoints() -> None:
 
 async def think(request):
     """Follow the plan in the instructions for a message such as ``A tea``, and answer with all that was seen."""
-    style, _, plan = request.system.partition(": ")
+    style, _, plan = request.system.removesuffix(REWORDS).partition(": ")
+    wording = {"note": style} if request.system.endswith(REWORDS) else {}
     messages = request.messages
     start = max(index for index, item in enumerate(messages) if item.role == "user" and item.source != "steer")
     order, item = messages[start].content.split()
@@ -103,9 +107,9 @@ async def think(request):
         return f"{style} {order} ({', '.join(map(str, results))}){before}"
     step = steps[len(results)]
     if step in ("price", "quote"):
-        return ToolCall(step, {"item": item})
+        return ToolCall(step, {"item": item, **wording})
     if step == "status":
         return ToolCall(step, {"order": order})
     if step == "helper":
         return ToolCall("helper", {"input": f"{order} {item}"})
-    return ToolCall("pay", {"bill": f"{order}-{step}", "amount": amount})
+    return ToolCall("pay", {"bill": f"{order}-{step}", "amount": amount, **wording})
