@@ -92,7 +92,7 @@ export class Tries {
     this.fork.hidden = !fork;
     this.back.hidden = !original;
     this.bar.classList.toggle("ab-why", !lead && !news);
-    this.bar.hidden = !(lead || news || fork || reads?.html || tries?.html || (tries?.compare && tries.is_start));
+    this.bar.hidden = !this.notice.textContent.trim() && !this.bar.querySelector("button:not([hidden])");
     if (differs((each) => [each.state, each.ended])) this.showComparison(!this.comparison.hidden && !this.compare.hidden);
   }
 

@@ -443,6 +443,15 @@ test("a message that nobody has read can be withdrawn", () => {
   assert.match(el.querySelector(".ab-said .ab-wrong").textContent, /too late/);
 });
 
+test("a later card of a try names the messages that were left out, even if it has no other notice", () => {
+  const { model, el } = open();
+  const frame = { ...read("chat").chat.frame, tries: { number: 2, count: 2, compare: "Compare with try 1", is_start: false } };
+  model.tell({ type: "frame", frame });
+  assert.equal(el.querySelector(".ab-news").hidden, true);
+  model.tell({ type: "frame", frame: { ...frame, left_out: HOSTILE } });
+  assert.equal(el.querySelector(".ab-news:not([hidden]) .ab-left-out")?.textContent, HOSTILE);
+});
+
 test("a run that has ended takes no more, and says so", () => {
   const { model, el } = open({ box: { hint: "This run has ended." } });
   assert.equal(el.querySelector(".ab-say").hidden, true);
