@@ -320,6 +320,8 @@ def _html_entry(placed: PlacedEntry, pictures: str = "", tables: str = "", panel
         text = _wrapped("ab-requested", text) + _html_decision(placed.decision)
     if entry.note:
         kind += " ab-steer"
+    if entry.is_delegated:
+        kind += " ab-delegated"
     text += _wrapped("ab-delivery", escape(entry.note or entry.remark or ""))
     return f'<div class="{kind}">{_speaker(entry.who, _by(entry))}{text}{tables}{pictures}</div>'
 
@@ -400,7 +402,7 @@ def _by(entry: Entry) -> str | None:
     if entry.past:
         remarks.append(words.FROM_FAILED_ATTEMPT)
     is_other_person = entry.kind == "person" and entry.who != YOU
-    if remarks or is_other_person:
+    if remarks or is_other_person or entry.is_delegated:
         return " · ".join([entry.who, *remarks])
     return None
 
@@ -474,7 +476,7 @@ def render_text(chat: Chat) -> str:
     for entry in chat.entries:
         margins[entry.id] = margins.get(entry.parent, "") + "    "
     for entry in chat.entries[-SHOWN:]:
-        margin = margins.get(entry.parent, "")
+        margin = margins.get(entry.parent, "    " if entry.is_delegated else "")
         lines += ["", *(margin + line for line in _text_entry(entry))]
     for ask in chat.asks:
         lines += ["", *_text_ask(ask)]

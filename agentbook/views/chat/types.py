@@ -54,6 +54,7 @@ class Entry:
         returned: its result on one line.
         error: a call's error, with the line of user code that raised it.
         is_hidden: whether the entry is settled, or an `Ask`, another entry or the card's cell shows the same text.
+        is_delegated: whether it is the reply of a sub-agent that is recorded in its caller's run.
         has_figures_below: whether the call's figures follow the answer, as an entry of their own.
         fields: the HTML that replaces the `text` of a typed answer, a message with fields, or an approval.
         attachments: the HTML of the other tables and images in a message or an answer.
@@ -87,6 +88,7 @@ class Entry:
     returned: str = ""
     error: str | None = None
     is_hidden: bool = False
+    is_delegated: bool = False
     has_figures_below: bool = False
     fields: str | None = None
     attachments: str | None = None

@@ -10,11 +10,13 @@ from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel
 from pydantic_ai.usage import RequestUsage, UsageLimits
 from support.deadlines import DEADLINE
+from support.delegation import delegating
 from support.processes import wait_until
 
 from agentbook import Agent, Durable, ModelReply, OutcomeUnknown, ResumeHalt, ScriptedModel, tool
 from agentbook.book.live.chat_actions import act
 from agentbook.models import ToolRequest
+from agentbook.views.chat.display import render_html
 
 pytestmark = [pytest.mark.anyio]
 
@@ -132,3 +134,22 @@ def test_a_conversation_shows_each_message_and_each_typed_answer_once(book):
     run.follow_up("two")
     run.wait()
     assert [each.text for each in run.chat.entries] == ["one", "0", "two", "0"]
+
+
+@pytest.mark.parametrize("caller", ["agent", "pydantic_ai"])
+def test_the_reply_of_a_sub_agent_is_named_and_never_stands_in_for_the_answer(book, caller):
+    reviewer = pydantic_ai.Agent(TestModel(custom_output_text="Done."), name="reviewer", capabilities=[Durable()])
+
+    async def review() -> str:
+        return (await reviewer.run("Check it.")).output
+
+    tools = [pydantic_ai.Tool(review, durable=False, metadata={"agentbook": {"read_only": True}})]
+    manager = pydantic_ai.Agent(TestModel(custom_output_text="Done."), name="manager", tools=tools)
+    run = book.start(delegating(review) if caller == "agent" else manager, "Go.")
+    run.wait()
+
+    chat = run.chat
+    replies = [(entry.who, entry.is_delegated) for entry in chat.entries if entry.kind == "agent"]
+    assert replies == [("reviewer", True), ("manager", False)]
+    assert 'ab-delegated"><div class="ab-by"><b><bdi>reviewer</bdi>' in render_html(chat)
+    assert "\n    reviewer · turn 1\n" in str(chat)
