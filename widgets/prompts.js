@@ -1,13 +1,16 @@
 // JupyterLab's input boxes in which a busy cell asks for an approval, or a call's debugger for a command
 // (agentbook/book/waiting/front_end.py).
 
+// The kernel puts this into a cell whose prompt is no longer needed, because a card has replied.
+const WITHDRAWN = ".agentbook-withdrawn";
+
 const boxesIn = (node) => [...(node?.querySelectorAll(".jp-Stdin:not([hidden])") ?? [])];
 const isOurs = (box) => box.querySelector(".jp-Stdin-prompt")?.textContent.startsWith("agentbook: ");
 
 function isOpen(box) {
   const cell = box.closest(".jp-Cell");
   const isRunning = cell.querySelector(".jp-InputPrompt")?.textContent.includes("*");
-  return isRunning && boxesIn(cell).at(-1) === box;
+  return isRunning && boxesIn(cell).at(-1) === box && !cell.querySelector(WITHDRAWN);
 }
 
 // A widget's messages wait until the cell ends, but our prompt reads the input channel meanwhile. So send a copy there.
@@ -25,8 +28,10 @@ export function copyToPrompt(model, el, message) {
 // A kernel cannot withdraw a prompt that was answered elsewhere, and JupyterLab runs no cell while one is pending.
 /** @param {ab.Kernel} kernel @param {HTMLElement} el */
 export function closeStalePrompts(kernel, el) {
-  const boxes = boxesIn(el.closest(".jp-Notebook"));
+  const notebook = el.closest(".jp-Notebook");
+  const boxes = boxesIn(notebook);
   const stale = boxes.filter((box) => isOurs(box) && !isOpen(box));
+  notebook?.querySelectorAll(WITHDRAWN).forEach((mark) => mark.remove()); // or it would close the cell's next prompt
   for (const box of stale) {
     box.hidden = true;
     box.parentElement.style.display = "none";

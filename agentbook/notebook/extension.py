@@ -73,12 +73,12 @@ def _save_after_wait(run: Run) -> None:
         save_after_wait(run)
 
 
-async def _find_card(run: Run) -> object:
+def _find_card(run: Run, heard: Any) -> object:
     if not front_end.widgets:  # otherwise the import below would block the service loop
         return None
     from agentbook.notebook.widgets import find_card
 
-    return await find_card(run)
+    return find_card(run, heard)
 
 
 def _open_books() -> list[Book]:

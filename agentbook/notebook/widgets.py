@@ -79,7 +79,6 @@ from agentbook.views.widget_sources import module
 
 _LONG_RUN = 2000  # records
 _SAVE_SECONDS = 5.0
-_PING_SECONDS = 2.0
 _LOAD_SECONDS = 10
 _FOLLOW_SECONDS = 2.0  # between two updates of a static copy that stands in for a live card
 _SAVED = "agentbook-saved"
@@ -516,13 +515,10 @@ class CardWidget(LiveWidget):
             self._service.call(self._views.read_now)
         self.save_as_output(self._static())
 
-    async def takes_clicks(self) -> bool:
-        """Return whether the card's script has loaded, and the kernel reads its messages now."""
-        self._greeted.clear()
+    def ping(self, heard: asyncio.Event) -> None:
+        """Set `heard` once the card's script has loaded and the kernel reads its messages, which may be never."""
+        self._greeted = heard
         self.send({"type": "ping", "part": "shell"})
-        with suppress(TimeoutError):
-            await asyncio.wait_for(self._greeted.wait(), _PING_SECONDS)
-        return self._greeted.is_set()
 
     def _keep_saved(self) -> Future[None]:
         run = self._card.run
@@ -772,19 +768,18 @@ def save_after_wait(run: Run) -> None:
             cards[-1].save_after_wait()
 
 
-async def find_card(run: Run) -> CardPlace | None:
-    """Return where the user can answer a question of a run in its card, or None if no click would arrive.
+def find_card(run: Run, heard: asyncio.Event) -> CardPlace | None:
+    """Return where a run has a card, and set `heard` once that replies, which shows that its clicks arrive.
 
-    Ask the cards, because the causes are many: a blocking cell, ipykernel before 7.4, a console, a missing script.
+    Ask the cards, because the obstacles are many: a blocking cell, ipykernel before 7.4, a console, a missing script.
     """
-    if not _is_kernel():
-        return None
     cards = [card for card in _widgets() if isinstance(card, CardWidget) and card.shows(run)]
-    replies = await asyncio.gather(*(card.takes_clicks() for card in cards))
-    live = [card for card, has_replied in zip(cards, replies, strict=True) if has_replied]
-    if not live:
+    if not cards or not _is_kernel():
         return None
-    return "in this cell" if any(card in cards_of_cell for card in live) else "elsewhere"
+    own = [card for card in cards if card in cards_of_cell]
+    for card in own or cards:
+        card.ping(heard)
+    return "in this cell" if own else "elsewhere"
 
 
 def _is_working(chat: chat_display.Chat) -> bool:

@@ -198,6 +198,7 @@ VIEWS = [
 EXEMPT = {
     "Bank": "a count and a sum",
     "Image": "a raster image",
+    "KernelCell": "a prompt as plain text, and our own empty mark",
     "LaboratoryWidget": "adds a form with the notebook's agents to `ExperimentWidget`",
     "Quiz": "the tutorial's questions",
     "WidgetAssets": "our script and style, without a view",

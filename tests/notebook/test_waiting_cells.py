@@ -12,6 +12,8 @@ import agentbook
 AGENTS = '''
 import agentbook.notebook.widgets
 
+agentbook.book.waiting.prompts._CARD_SECONDS = 0.1
+
 
 @tool(replay="unsafe", approve=True)
 def refund(order: int) -> str:
@@ -60,9 +62,13 @@ def assert_saved_once(cell, text):
         assert text in copy
 
 
-def reply_to_ping(kernel, comm):
-    kernel.until(lambda: kernel.told(f"{comm}/shell"))
-    kernel.send(comm, {"type": "here"})
+def prompt_text(cell):
+    """Return what the cell's displays show of a prompt, after their updates."""
+    shown = {each.get("transient", {}).get("display_id"): each["data"] for each in cell.displays}
+    for heard in list(cell.kernel.heard):
+        if heard.kind == "update_display_data":
+            shown[heard.content["transient"]["display_id"]] = heard.content["data"]
+    return "".join(data["text/plain"] for data in shown.values() if "needs your input" in data["text/plain"])
 
 
 WAITS = {
@@ -122,26 +128,34 @@ ASKS = {
 @pytest.mark.parametrize("wait", ASKS)
 def test_a_cell_prompts_for_an_approval_that_no_card_can_take(kernel, run, wait):
     cell = kernel.begin(ASKS[wait].replace("RUN", run), allow_stdin=True)
-    kernel.until(lambda: "Answer below" in cell.text)
     prompt = kernel.prompt()
+    kernel.until(lambda: "Answer below" in prompt_text(cell) + cell.text)
     assert "Approve refund(order=42)?" in prompt["content"]["prompt"]
     kernel.type(prompt, "y")
     assert not cell.wait().errors
     assert kernel.value(f"book.get({run!r}).wait()") == "'Refunded.'"
+    kernel.until(lambda: not prompt_text(cell))
+    assert "Answer below" not in cell.text, "printed text would stay below the finished card"
 
 
-def test_a_cell_does_not_prompt_while_its_card_takes_clicks(kernel, run):
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_cell_has_no_prompt_once_its_card_has_replied(kernel, run, is_late):
     kernel.execute("import ipykernel")
     if kernel.value("ipykernel.version_info < (7, 4)") == "True":
         pytest.skip("before ipykernel 7.4 no message is taken while a cell waits")
-    kernel.execute("agentbook.notebook.widgets._PING_SECONDS = DEADLINE")
+    kernel.execute(f"agentbook.book.waiting.prompts._CARD_SECONDS = {0.1 if is_late else 'DEADLINE'}")
     cell = kernel.begin(ASKS["magic"].replace("RUN", run), allow_stdin=True)
-    kernel.until(lambda: cell.cards)
-    reply_to_ping(kernel, cell.chat)
+    kernel.until(lambda: cell.cards and kernel.told(f"{cell.chat}/shell"))
+    if is_late:
+        kernel.prompt()
+        kernel.until(lambda: prompt_text(cell))
+    kernel.send(cell.chat, {"type": "here"})
+    kernel.until(lambda: not prompt_text(cell))
     assert cell.is_running_after(0.5)
     kernel.interrupt()
-    kernel.execute("agentbook.notebook.widgets._PING_SECONDS = 0.1")
+    kernel.execute("agentbook.book.waiting.prompts._CARD_SECONDS = 0.1")
     assert cell.wait().text == ""
+    assert ("Answer below" in str(cell.displays)) == is_late
 
 
 def test_a_job_says_what_it_waits_for_and_takes_the_answer_from_a_shell(kernel, run):

@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { closeStalePrompts } from "../prompts.js";
 import { keep } from "../shell.js";
 import { Model, newPage } from "./page.js";
 
@@ -35,4 +36,20 @@ test("in Voilà, a card shows itself if the widget manager has given up", async 
 
 test("in Voilà, a card that the widget manager shows late is not shown twice", async () => {
   assert.equal(await viewsAdded({ first: {} }), 0);
+});
+
+test("the input box of a withdrawn prompt closes while its cell runs, and the next one stays", () => {
+  const dom = newPage();
+  const box = '<div><div class="jp-Stdin"><pre class="jp-Stdin-prompt">agentbook: Approve?</pre></div></div>';
+  const outputs = `<span class="agentbook-withdrawn"></span>${box}`;
+  document.body.innerHTML = `<div class="jp-Notebook"><div class="jp-Cell"><div class="jp-InputPrompt">[*]:</div>${outputs}</div></div>`;
+  const cell = document.querySelector(".jp-Cell");
+
+  closeStalePrompts({}, cell);
+  assert.equal(cell.querySelector(".jp-Stdin").hidden, true);
+  cell.insertAdjacentHTML("beforeend", box);
+  closeStalePrompts({}, cell);
+
+  assert.deepEqual([...cell.querySelectorAll(".jp-Stdin")].map(({ hidden }) => hidden), [true, false]);
+  dom.window.close();
 });

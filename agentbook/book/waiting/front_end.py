@@ -13,6 +13,7 @@ import builtins
 import os
 import sys
 import threading
+import uuid
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from contextvars import copy_context
@@ -63,6 +64,10 @@ class Terminal:
     def can_prompt(self) -> bool:
         return self._is_main and system.has_keyboard()
 
+    def show(self, text: str) -> None:
+        """Print beside the prompt. `notify` might write to a log file instead."""
+        print(text, end="", file=sys.stderr, flush=True)  # noqa: T201
+
     async def read_line(self, prompt: str) -> str:
         """Show a prompt, and return the user's line. Raises `EOFError` if none can come."""
         system.discard_typed()  # what was typed before the prompt is no decision about it
@@ -88,6 +93,7 @@ class KernelCell:
         self._number = self.shell.execution_count
         self._request = self._kernel.get_parent("shell")
         self._client = getattr(self._kernel, "_parent_ident", {}).get("shell")
+        self._display_ids: list[str] = []
 
     @property
     def is_kernel_busy(self) -> bool:
@@ -106,6 +112,17 @@ class KernelCell:
     @property
     def can_prompt(self) -> bool:
         return self.allows_input and self.is_running
+
+    def show(self, text: str) -> None:
+        """Display a text beside the prompt. Printed text could not be erased."""
+        self._display_ids.append(uuid.uuid4().hex)
+        self.shell.display_pub.publish({"text/plain": text}, transient={"display_id": self._display_ids[-1]})
+
+    def erase(self, *, closes_box: bool) -> None:
+        """Empty the outputs of `show`. With `closes_box`, a live view closes the input box (widgets/prompts.js)."""
+        empty = {"text/plain": "", "text/html": '<span class="agentbook-withdrawn"></span>' if closes_box else " "}
+        while self._display_ids:
+            self.shell.display_pub.publish(empty, transient={"display_id": self._display_ids.pop()}, update=True)
 
     def tell_program(self, text: str) -> None:
         """Write to the terminal of the program that executes the notebook, which shows no output of a running cell."""

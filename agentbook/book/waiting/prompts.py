@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-import sys
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from typing import Literal
 
@@ -30,12 +29,13 @@ from agentbook.views.untrusted_text import sentence
 log = logging.getLogger(__name__)
 
 _POLL_SECONDS = 0.3
+_CARD_SECONDS = 2.0  # for which a prompt is delayed if no card has replied yet. A later reply withdraws it.
 _LONGEST_QUESTION = 2000
 _DENIAL = re.compile(r"no?(?:[\s,:]+(?P<reason>.*))?", re.IGNORECASE)
 
 CardPlace = Literal["in this cell", "elsewhere"]
-FindCard = Callable[[], Awaitable[CardPlace | None]]
-"""Returns where the user has a card of the run whose clicks reach the kernel now."""
+FindCard = Callable[[asyncio.Event], CardPlace | None]
+"""Returns where the run has a card, and sets the event once that card's messages reach the kernel."""
 
 
 async def ask_user(core: Core, run: str, question: str, front_end: Terminal | KernelCell) -> None:
@@ -46,23 +46,26 @@ async def ask_user(core: Core, run: str, question: str, front_end: Terminal | Ke
     be_patient()
     with _logging_errors(run):
         item = await _once_open(core, run, subject_of_approval(question) or question)
-        await _ask(core, item, front_end)
+        await _ask(core, item, front_end, None, asyncio.Event())
 
 
 async def ask_while_waiting(core: Core, run: str, front_end: Terminal | KernelCell, find_card: FindCard | None) -> None:
     """Like `ask_user`, for each question of a run that a worker executes, unless its card can take the answer."""
     be_patient()
     asked: set[str] = set()
+    heard = asyncio.Event()
     with _logging_errors(run), suppress(AgentbookError):  # the wait itself raises it
+        card = find_card(heard) if find_card else None
         while True:
             await asyncio.sleep(_POLL_SECONDS)
             seen = await until(core.connection, run, lambda now: bool(asked_by(now)))
             items = [item for item in await _questions(core, seen) if item.subject not in asked]
             asked.update(item.subject for item in items)
-            if items:
-                place = await find_card() if find_card else None
-                for item in await for_user(core.connection, items):
-                    await _ask(core, item, front_end, place)
+            if items and card:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(heard.wait(), _CARD_SECONDS)
+            for item in await for_user(core.connection, items):
+                await _ask(core, item, front_end, card, heard)
             await until(core.connection, run, lambda now, seen=seen: now != seen)
 
 
@@ -74,20 +77,20 @@ def _logging_errors(run: str) -> Generator[None]:
         log.exception("Cannot prompt for run %s, which is waiting. See `agentbook pending`.", run)
 
 
-async def _ask(core: Core, item: Waiting, front_end: Terminal | KernelCell, card: CardPlace | None = None) -> None:
-    if card == "in this cell" or not await _is_open(core, item):
-        return
+async def _ask(
+    core: Core, item: Waiting, front_end: Terminal | KernelCell, card: CardPlace | None, heard: asyncio.Event
+) -> None:
     asked = f"run {item.run} needs your input: {summary(item, _LONGEST_QUESTION)}"
     command = for_this_book(core, item.command)
-    if card == "elsewhere":
-        _show(front_end, f"{asked}\nAnswer in its card, or run: {command}")
-    elif front_end.can_prompt:
-        await _prompt_while_open(core, item, front_end, f"{asked}\nAnswer below, or run: {command}")
-    else:
+    if not heard.is_set() and front_end.can_prompt:
+        await _prompt_while_open(core, item, front_end, f"{asked}\nAnswer below, or run: {command}", heard)
+    elif not heard.is_set() and await _is_open(core, item):
         notice = f"{asked} Run: {command}"
         notify(log, notice)
         if isinstance(front_end, KernelCell) and not front_end.allows_input:
             front_end.tell_program(_line(f"{notice}\nThe cell waits until then. `agentbook pending` lists what waits."))
+    if heard.is_set() and card == "elsewhere" and await _is_open(core, item):
+        front_end.show(_line(f"{asked}\nAnswer in its card, or run: {command}"))
 
 
 async def _questions(core: Core, run: RunSnapshot) -> list[Waiting]:
@@ -111,18 +114,22 @@ async def _once_open(core: Core, run: str, subject: str) -> Waiting:
             return (await for_user(core.connection, [item]))[0]
 
 
-async def _prompt_while_open(core: Core, item: Waiting, front_end: Terminal | KernelCell, heading: str) -> None:
-    """Prompt for an answer, and withdraw the prompt if the answer comes from elsewhere."""
+async def _prompt_while_open(
+    core: Core, item: Waiting, front_end: Terminal | KernelCell, heading: str, heard: asyncio.Event
+) -> None:
+    """Prompt for an answer, and withdraw the prompt if the answer comes from elsewhere or a card replies."""
     async with one_prompt_at_a_time():
         if not await _is_open(core, item):
             return
-        _show(front_end, heading)
+        front_end.show(_line(heading))
         prompt = asyncio.create_task(_prompt(core, item, front_end))
         try:
-            while not prompt.done() and await _is_open(core, item):
+            while not prompt.done() and not heard.is_set() and await _is_open(core, item):
                 await asyncio.wait([prompt], timeout=_POLL_SECONDS)
         finally:
             prompt.cancel()
+            if isinstance(front_end, KernelCell):
+                front_end.erase(closes_box=heard.is_set())
             await asyncio.wait([prompt])
         if not prompt.cancelled():
             with suppress(EOFError):
@@ -140,7 +147,7 @@ async def _prompt(core: Core, item: Waiting, front_end: Terminal | KernelCell) -
             if await _submit(core, item, line.strip()):
                 return
         except OperationRejected as rejection:
-            _show(front_end, str(rejection))
+            front_end.show(_line(str(rejection)))
             if rejection.reason != "wrong_answer":
                 return
 
@@ -162,13 +169,6 @@ async def _submit(core: Core, item: Waiting, line: str) -> bool:
     if denial is not None:
         await operations.decide(core, item.run, item.subject, False, reason=denial["reason"])
     return denial is not None
-
-
-def _show(front_end: Terminal | KernelCell, text: str) -> None:
-    """Print beside the prompt. `notify` might write to a log file instead."""
-    stream = sys.stderr if isinstance(front_end, Terminal) else sys.stdout
-    stream.write(_line(text))
-    stream.flush()
 
 
 def _line(text: str) -> str:
