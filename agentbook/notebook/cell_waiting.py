@@ -1,11 +1,11 @@
-"""``--wait``: a cell shows its card until its message is answered."""
+"""``--wait``: a cell shows its card until its message is answered, and an interrupt stops that answer."""
 
 from __future__ import annotations
 
 import asyncio
 import math
 from concurrent import futures
-from concurrent.futures import Future
+from contextlib import ExitStack, suppress
 
 from IPython.core.error import UsageError as MagicError
 
@@ -19,6 +19,7 @@ from agentbook.book.run import snapshot_of
 from agentbook.book.runtime.loop_thread import awaited, detached, interrupted, process_kind, waiting_for_book
 from agentbook.book.runtime.notebook_origin import is_unattended, visitor
 from agentbook.book.waiting.waiting_cells import waiting_in_cell
+from agentbook.durable.journal.records import Commit
 from agentbook.durable.runs.pending import ASKING
 from agentbook.notebook.cell_messages import has_moved_on
 from agentbook.notebook.laboratory import laboratory
@@ -28,6 +29,8 @@ from agentbook.views.run_head import AT_WORK
 from agentbook.views.untrusted_text import sentence
 
 _SHOWN_SECONDS = 5.0
+_STOP_SECONDS = 10.0
+_ENDING_SECONDS = 2.0  # far less than the grace period of an unsafe call, which need not keep the cell busy
 _TICK_SECONDS = 0.1
 _PROMPT = 2000  # characters
 
@@ -71,31 +74,59 @@ async def shown_until_it_ends(card: RunCard, *, waits: bool = True) -> object:
     if not waits:
         card.show()
         return None
-    # What a later cell has done to the run must not block or fail this cell in the next Run All.
-    is_rerun = card.found != "new" and not laboratory.watches(run)
-    answer = None
-    if card.message is not None:
-        answer = run.book.core.service.call(answer_to, run.book.core.connection, run.id, {card.message})
-        run = Run(run.book, run.id, messages={card.message})
-    if run.status == "cancelled" or (answer and is_rerun and has_moved_on(run, card.message or OPENING)):
-        card.show()
-        return answer and codec.decode(answer.output)
-    shown = card.show(waits=True)
-    try:
-        with waiting_in_cell(run):
+    with ExitStack() as waiting:  # the card is saved last, so that it shows a stop
+        try:
+            # What a later cell has done to the run must not block or fail this cell in the next Run All.
+            is_rerun = card.found != "new" and not laboratory.watches(run)
+            answer = _recorded_answer(run, card.message)
+            if card.message is not None:
+                run = Run(run.book, run.id, messages={card.message})
+            if run.status == "cancelled" or (answer and is_rerun and has_moved_on(run, card.message or OPENING)):
+                card.show()
+                return answer and codec.decode(answer.output)
+            shown = card.show(waits=True)
+            waiting.enter_context(waiting_in_cell(run))
             if process_kind() == "kernel":
                 return await _wait_in_kernel(run, shown)
             return _wait_in_terminal(run, shown)
-    except AgentbookError as error:
-        if is_unattended():
-            raise  # IPython only prints its own error, so papermill would fail without a message
-        raise MagicError(str(error)) from None
-    except (asyncio.CancelledError, KeyboardInterrupt):
-        # Only the stop button cancels a cell, and it may have been pressed before `await run` started.
-        raise interrupted(detached(run.id)) from None
+        except AgentbookError as error:
+            if is_unattended():
+                raise  # IPython only prints its own error, so papermill would fail without a message
+            raise MagicError(str(error)) from None
+        except (asyncio.CancelledError, KeyboardInterrupt):
+            # Only the stop button cancels a cell, and it may have been pressed before `await run` started.
+            raise interrupted(_stop_after_interrupt(card.run, card.message)) from None
 
 
-async def _wait_in_kernel(run: Run, shown: Future[None]) -> object:
+def _recorded_answer(run: Run, message: str | None) -> Commit | None:
+    core = run.book.core
+    return None if message is None else core.service.call(answer_to, core.connection, run.id, {message})
+
+
+def _stop_after_interrupt(run: Run, message: str | None) -> str:
+    """Stop the answer in another thread, where a second interrupt cannot prevent it. Return what to tell the user."""
+    try:
+        return run.book.core.service.submit(asyncio.to_thread(_stop_answer, run, message)).result(_STOP_SECONDS)
+    except (AgentbookError, TimeoutError, KeyboardInterrupt) as error:
+        reason = str(error) or "The server has not confirmed the stop. Check the run's card."
+        return f"Run {run.id} may continue without this cell. {reason}"
+
+
+def _stop_answer(run: Run, message: str | None) -> str:
+    if _recorded_answer(run, message) or (message is not None and has_moved_on(run, message)):
+        return f"Nothing was stopped, because the answer to this cell has already ended in run {run.id}."
+    # A stop alone would start the answer to the next follow-up, which may be this cell's own.
+    queued = [item.request_id for item in run.inputs() if item.mode == "follow_up" and item.state == "queued"]
+    withdrawn = [request_id for request_id in queued if run.withdraw(request_id)]
+    if not run.stop() and not withdrawn:
+        return f"Nothing was stopped, because run {run.id} has no answer in progress."
+    with suppress(AgentbookError, TimeoutError):
+        run.wait(_ENDING_SECONDS)  # its holder learns of the stop a moment after it is stored
+    note = "\nIts queued follow-ups were withdrawn. To send one, run its cell with --again." if withdrawn else ""
+    return f"Stopped the answer of run {run.id}. To continue, send a message: %followup {run.id} TEXT{note}"
+
+
+async def _wait_in_kernel(run: Run, shown: futures.Future[None]) -> object:
     with waiting_for_book():
         report = await _fault_report(run)
     if _has_crashed(run, report, shown):
@@ -110,7 +141,7 @@ async def _wait_in_kernel(run: Run, shown: Future[None]) -> object:
     return await run
 
 
-def _wait_in_terminal(run: Run, shown: Future[None]) -> object:
+def _wait_in_terminal(run: Run, shown: futures.Future[None]) -> object:
     """Block, because Ctrl-C does not end an ``await`` in IPython's terminal: it only stops the event loop."""
     from rich.console import Console
 
@@ -122,7 +153,7 @@ def _wait_in_terminal(run: Run, shown: Future[None]) -> object:
         return run.wait()
 
 
-def _has_crashed(run: Run, report: str | None, shown: Future[None]) -> bool:
+def _has_crashed(run: Run, report: str | None, shown: futures.Future[None]) -> bool:
     """Print the report of a fault. If that has left the run without a holder, wait until the card says so."""
     if report is None:
         return False

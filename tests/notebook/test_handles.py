@@ -130,12 +130,47 @@ def test_interrupt_frees_the_waiting_cell_and_the_run_continues(kernel, code, ga
     assert kernel.value(code) == "'done'"
 
 
-def test_an_interrupt_frees_a_turn_that_waits(kernel):
-    cell = interrupted(kernel, "%%turn holder --run cut-turn --wait\ncut-turn")
-    assert cell.errors == ["Run cut-turn continues without this cell. To end it: %cancel cut-turn"]
-    kernel.open_gate("cut-turn")
-    again = kernel.execute("%%turn holder --run cut-turn --wait\ncut-turn")
-    assert again.answer == "done"
+@pytest.mark.rule("an-interrupt-stops-the-answer")
+def test_an_interrupt_stops_the_answer_of_a_turn_that_waits_and_says_how_to_continue(kernel, ledger):
+    code = "%%turn holder --run cut-turn --wait\ncut-turn"
+    cell = kernel.begin(code)
+    kernel.until(lambda: ledger.starts()["hold", "cut-turn"])
+    kernel.interrupt()
+    advice = "To continue, send a message: %followup cut-turn TEXT"
+    assert cell.wait().errors == [f"Stopped the answer of run cut-turn. {advice}"]
+    assert "Not checked, because the answer was stopped" in kernel.execute(code.replace(" --wait", "")).card
+    assert kernel.execute("%followup cut-turn --wait Continue.").answer == "done"
+
+
+EARLY_INTERRUPT = "import signal; signal.raise_signal(signal.SIGINT)\n"  # a kernel delivers it at the first await
+
+
+def test_an_interrupt_withdraws_the_follow_ups_that_would_be_answered_next(kernel):
+    start(kernel, "cut-queue", "-o run")
+    kernel.execute("%followup Above.")
+    (error,) = kernel.execute(f"{EARLY_INTERRUPT}%followup --wait Own.").errors
+    assert "run its cell with --again" in error
+    assert kernel.value("[item.state for item in run.inputs()]") == "['withdrawn', 'withdrawn']"
+    assert kernel.value("run.wait() is None") == "True"
+
+
+def test_an_interrupt_of_an_answered_cell_leaves_a_later_answer_alone(kernel, ledger):
+    kernel.execute("late = Agent('late', model=ScriptedModel(['one', asks('hold', 'gate'), 'two']), tools=[hold])")
+    turn = "get_ipython().run_cell_magic('turn', 'late --run cut-late --wait', 'cut-late')"
+    kernel.execute(turn)
+    kernel.execute("book.get('cut-late').follow_up('Later.')")
+    kernel.until(lambda: ledger.starts()["hold", "cut-late"])
+    (error,) = kernel.execute(EARLY_INTERRUPT + turn).errors
+    assert error.startswith("Nothing was stopped")
+    kernel.open_gate("cut-late")
+    assert kernel.value("book.get('cut-late').wait()") == "'two'"
+
+
+def test_an_interrupt_says_that_a_run_without_a_stop_continues(kernel):
+    kernel.execute("book.start(holder, 'no-stop', run_id='no-stop');")
+    (error,) = kernel.execute(f"{EARLY_INTERRUPT}%resume no-stop --wait").errors
+    assert error.startswith("Run no-stop may continue without this cell. Cannot stop")
+    kernel.open_gate("no-stop")
 
 
 def test_cancelling_a_user_task_raises_cancelled_error(kernel):

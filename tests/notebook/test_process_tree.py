@@ -107,7 +107,7 @@ def test_an_interrupt_ends_only_the_wait_of_the_cell(kernel):
     server = server_pid(kernel)
     bar, paused = pause(kernel, "paused")
     execute(kernel, CODER)
-    waiting = kernel.begin("%%turn coder --run coding --wait\ncoding")
+    waiting = kernel.begin("run = book.start(coder, 'coding', run_id='coding')\nawait run")
     program_at(kernel, "coding")
 
     kernel.signal_tree(signal.SIGINT)

@@ -128,11 +128,12 @@ def test_ctrl_c_ends_the_wait_and_gives_the_keyboard_back(terminal, wait):
     terminal.process.sendintr()
     shown = terminal.rest()
     if run == "magic":
-        assert "continues without this cell" in shown
+        assert "Stopped the answer of run magic" in shown
         assert "Traceback" not in shown
     terminal.execute("from agentbook.book.waiting import front_end")
     assert "True" in terminal.execute("print(front_end.keyboard.acquire()); front_end.keyboard.release()")
-    assert "'waiting'" in terminal.execute(f"book.get({run!r}).status")
+    status = "'completed'" if run == "magic" else "'waiting'"
+    assert status in terminal.execute(f"book.get({run!r}).status")
 
 
 def test_the_same_follow_up_goes_to_each_conversation_that_it_follows(terminal):

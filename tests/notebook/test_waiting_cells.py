@@ -91,13 +91,13 @@ def test_a_cell_that_has_waited_is_saved_with_its_answer(kernel, run, wait):
     assert "clear_output" not in [output.kind for output in cell.outputs]
 
 
-def test_an_interrupted_wait_is_saved_with_the_calls_so_far(kernel, ledger, run):
+def test_an_interrupted_wait_is_saved_with_the_calls_so_far_and_its_stop(kernel, ledger, run):
     cell = kernel.begin(WAITS["magic"].replace("RUN", run))
     kernel.until(lambda: ledger.starts()["hold", run])
     kernel.interrupt()
-    assert "continues without this cell" in cell.wait().errors[0]
+    assert cell.wait().errors[0].startswith("Stopped the answer")
     assert_saved_once(cell, "paid")
-    kernel.open_gate(run)
+    assert_saved_once(cell, "answer stopped")
 
 
 def test_a_failed_wait_is_saved_with_its_reason(kernel, run):
