@@ -7,9 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from agentbook.base.errors import UsageError
-from agentbook.base.ids import CELL_REQUEST, first_try, text_token
-from agentbook.base.optional_libraries import kernel_request
+from agentbook.base.ids import CELL_REQUEST, OPENING, first_try, text_token, try_number
+from agentbook.base.optional_libraries import ipython_shell, kernel_request
 from agentbook.book import Book, Run
+from agentbook.book.run import snapshot_of
 from agentbook.book.runtime.notebook_origin import cell_named_in, here, is_unattended, whose
 from agentbook.book.runtime.saved_cells import editor
 from agentbook.book.tries import newest_try
@@ -51,6 +52,7 @@ class _Conversations:
         self._first_cells: dict[str, str] = {}
         self._shown: dict[str, set[str]] = {}
         self._opened_at: dict[str, Timing] = {}
+        self._variables: dict[str, dict[str, tuple[str, Run, set[str]]]] = {}
 
     def note_opening(self, run: str) -> None:
         """Note that the executing cell has the first message of a conversation."""
@@ -66,6 +68,25 @@ class _Conversations:
     def note_message(self, run: str, message: str) -> None:
         self._shown.get(first_try(run), set()).add(plain_id(message))
         execution.messages.add(plain_id(message))
+
+    def assign(self, name: str, run: Run, message: str, followed: set[str]) -> None:
+        """Set the ``-o`` variable of the cell that has this message, to a new handle for the messages `followed`."""
+        handle = ipython_shell().user_ns[name] = Run(run.book, run.id, is_new=run.is_new, messages=followed)
+        self._variables.setdefault(first_try(run.id), {})[message] = name, handle, followed
+
+    def variable_of(self, run: str, message: str) -> str | None:
+        """Return the ``-o`` variable of the cell that has this message, unless the user has assigned it since."""
+        name, value, _ = self._variables.get(first_try(run), {}).get(message, (None, None, None))
+        return name if name and ipython_shell().user_ns.get(name) is value else None
+
+    def follow_try(self, run: Run) -> None:
+        """Give a newer try to its conversation's ``-o`` variables. Aliases keep the old handle, and so their try."""
+        as_try = snapshot_of(run).as_try
+        for message, (name, before, followed) in self._variables.get(first_try(run.id), {}).copy().items():
+            # A try that starts above a later cell has no answer to that cell's message.
+            has_answer = message == OPENING or (as_try and as_try.starts_at in followed)
+            if has_answer and try_number(before.id) < try_number(run.id) and self.variable_of(run.id, message):
+                self.assign(name, run, message, followed)
 
     def is_taken(self, run: str) -> bool:
         """Return whether a conversation is known to be that of another ``%%turn``: in this cell, or in one above."""

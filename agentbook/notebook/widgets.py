@@ -63,6 +63,7 @@ from agentbook.durable.runs import storage
 from agentbook.durable.runs.run_index import Report
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.notebook.cell_endings import protect_cell_endings
+from agentbook.notebook.cell_requests import conversations
 from agentbook.notebook.executed_cells import cell_listeners
 from agentbook.notebook.widget_assets import WidgetAssets, shared_assets
 from agentbook.views import card_file, messages, words
@@ -704,6 +705,7 @@ class CardWidget(LiveWidget):
                 return
             started = await asyncio.to_thread(_start_again, run, at, reread=reread)
             self._run_again = (at, started.id)
+            await asyncio.to_thread(conversations.follow_try, started)
             await self._switch_to(replace(self._card, run=started, found="new", checked=None))
 
     async def _switch_to(self, card: RunCard) -> None:

@@ -173,6 +173,38 @@ def test_update_starts_one_try_from_the_cards_message_which_the_cell_then_shows(
     assert CHECKED in later.card
 
 
+@pytest.mark.rule("a-variable-follows-the-newest-try")
+def test_a_variable_follows_the_newest_try_and_an_alias_keeps_its_own(kernel):
+    def turn(options, text):
+        return kernel.execute(f"%%turn shop --wait --run followed {options}\n{text}", cellId=f"followed {text}").chat
+
+    def update(card, prices):
+        kernel.execute(f"prices.update({prices})")
+        assert ask(kernel, card, type="update")["type"] == "done"
+
+    def held(*names):
+        return [kernel.value(f"{name}.id, {name}.wait()") for name in names]
+
+    kernel.execute(SHOP)
+    opening = turn("-o run", "lamp")
+    kernel.execute("alias = run")
+    turn("-o later", "desk")
+    update(opening, "lamp=11")
+    assert held("run", "alias") == ["('followed--try2', 'lamp 11')", "('followed', 'lamp 10')"]
+    assert held("later") == ["('followed', 'desk 20')"], "the new try does not have its message yet"
+
+    update(turn("", "desk"), "desk=21")
+    assert held("run", "later") == ["('followed--try3', 'lamp 11')", "('followed--try3', 'desk 21')"]
+
+    kernel.execute("prices.update(lamp=12)")
+    opening = turn("--reread", "lamp")
+    assert held("run") == ["('followed--try4', 'lamp 12')"]
+
+    kernel.execute("run = alias")
+    update(opening, "lamp=13")
+    assert held("run") == ["('followed', 'lamp 10')"]
+
+
 def test_the_card_of_an_earlier_try_names_the_newest_after_every_edit(kernel):
     kernel.execute(SHOP)
     kernel.execute("%%turn shop --wait\nlamp", cellId="edited twice")
