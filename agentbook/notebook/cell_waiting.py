@@ -117,7 +117,7 @@ def _stop_answer(run: Run, message: str | None) -> str:
         return f"Nothing was stopped, because the answer to this cell has already ended in run {run.id}."
     # A stop alone would start the answer to the next follow-up, which may be this cell's own.
     queued = [item.request_id for item in run.inputs() if item.mode == "follow_up" and item.state == "queued"]
-    withdrawn = [request_id for request_id in queued if run.withdraw(request_id)]
+    withdrawn = [request_id for request_id in queued if snapshot_of(run).stoppable and run.withdraw(request_id)]
     if not run.stop() and not withdrawn:
         return f"Nothing was stopped, because run {run.id} has no answer in progress."
     with suppress(AgentbookError, TimeoutError):
