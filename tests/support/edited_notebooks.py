@@ -378,6 +378,9 @@ class User:
         at_start = self.calls()
         self._execute_all(options, approves=approves)
         self._settle()
+        if any("To apply the edit to its earlier calls too" in cell.text for cell in self._cells.values()):
+            self._execute_all(options, approves=approves)  # as the notice asks, after a crash and an edit
+            self._settle()
         first_cells = dict(self._cells)
         before = self.calls()
         runs = self._ids()
@@ -385,7 +388,8 @@ class User:
         self._settle()
         made = [call for call in self.calls()[len(before) :] if call[:2] != ["read", "price"]]
         assert made == [], "the second Run All has made calls other than uncached reads"
-        assert self._ids() == runs, "the second Run All has started a try"
+        new = {name: self.book.core.snapshot_of(name).as_try.changes for name in self._ids() if name not in runs}
+        assert new == {}, "the second Run All has started a try"
         if self._approvals():
             return []
         answers = [self._cells[name].answer for name in CONVERSATION]

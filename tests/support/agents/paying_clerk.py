@@ -103,7 +103,8 @@ async def think(request):
     amount = next((result for result in results if isinstance(result, int)), 1)
     steps = [step.rstrip("?") for step in plan.split() if amount % 2 or not step.endswith("?")]
     if len(results) == len(steps):
-        before = f" after {messages[start - 1].text.partition(' after ')[0]}" if start else ""
+        previous = getattr(messages[start - 1], "text", "a stop")
+        before = f" after {previous.partition(' after ')[0]}" if start else ""
         return f"{style} {order} ({', '.join(map(str, results))}){before}"
     step = steps[len(results)]
     if step in ("price", "quote"):
