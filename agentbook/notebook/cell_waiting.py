@@ -11,7 +11,7 @@ from IPython.core.error import UsageError as MagicError
 
 from agentbook.base import codec
 from agentbook.base.errors import AgentbookError, UsageError
-from agentbook.base.ids import OPENING
+from agentbook.base.ids import OPENING, first_try
 from agentbook.base.notices import echo
 from agentbook.book import Run
 from agentbook.book.reading.outcome import answer_to, until_done_or_asking
@@ -123,7 +123,8 @@ def _stop_answer(run: Run, message: str | None) -> str:
     with suppress(AgentbookError, TimeoutError):
         run.wait(_ENDING_SECONDS)  # its holder learns of the stop a moment after it is stored
     note = "\nIts queued follow-ups were withdrawn. To send one, run its cell with --again." if withdrawn else ""
-    return f"Stopped the answer of run {run.id}. To continue, send a message: %followup {run.id} TEXT{note}"
+    advice = f"To continue, edit the cell, or send a message: %followup {first_try(run.id)} TEXT"
+    return f"Stopped the answer of run {run.id}.\n{advice}{note}"
 
 
 async def _wait_in_kernel(run: Run, shown: futures.Future[None]) -> object:

@@ -42,7 +42,7 @@ EARLIER_TRY = "An earlier try"
 
 _MOST_SHOWN = 5
 
-_HOW_TO_PRETEND = "To skip this tool while you tune the agent, add --pretend {name}=RESULT (in Python, pretend=)."
+_HOW_TO_PRETEND = "To skip it while you tune, answer first, and then add --pretend {name}=RESULT (in Python, pretend=)."
 _UNSEEN = "The run pretends {names}, but has not seen such a tool yet. Check that you did not mean {name}."
 
 _VETOES: dict[Veto, str] = {
@@ -145,11 +145,11 @@ class TryInterceptor(Copier):
         """Hold a call that the user may believe to be pretended. An evaluation holds every effect by itself."""
         if call.approved or self._root.fork is not None:
             return None
-        if call.name in self._ledger.pretended:
-            return AskApproval(f"{EARLIER_TRY} pretended {call.name}, and this one does not.")
         unseen = sorted(self.pretend.keys() - self._progress.seen)
         if unseen and call.kind != "agent":  # a sub-agent may have that tool, and its own calls are held
             return AskApproval(_UNSEEN.format(names=", ".join(unseen), name=call.name))
+        if call.name in self._ledger.pretended:
+            return AskApproval(f"{EARLIER_TRY} pretended {call.name}, and this one does not.")
         return None
 
     def _has_effect(self, call: NewCall) -> bool:

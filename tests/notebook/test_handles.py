@@ -136,8 +136,8 @@ def test_an_interrupt_stops_the_answer_of_a_turn_that_waits_and_says_how_to_cont
     cell = kernel.begin(code)
     kernel.until(lambda: ledger.starts()["hold", "cut-turn"])
     kernel.interrupt()
-    advice = "To continue, send a message: %followup cut-turn TEXT"
-    assert cell.wait().errors == [f"Stopped the answer of run cut-turn. {advice}"]
+    advice = "To continue, edit the cell, or send a message: %followup cut-turn TEXT"
+    assert cell.wait().errors == [f"Stopped the answer of run cut-turn.\n{advice}"]
     assert "Not checked, because the answer was stopped" in kernel.execute(code.replace(" --wait", "")).card
     assert kernel.execute("%followup cut-turn --wait Continue.").answer == "done"
 

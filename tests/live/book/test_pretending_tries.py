@@ -141,11 +141,13 @@ def test_an_unknown_name_is_refused_before_the_previous_try_is_ended(book, agent
 def test_other_effects_ask_until_a_name_that_the_agent_does_not_list_has_been_seen(book):
     inner = planned_pydantic_agent("post $", more=[post])
 
+    settled(start(book, with_delegate(inner, "mail a", durable=False), pretend=AS_IF))
     early = start(book, with_delegate(inner, "mail a", "delegate b", durable=False), pretend={"post": "as if"})
     assert "pretends post, but has not seen" in settled(early)
 
     late = start(book, with_delegate(inner, "delegate b", "mail a", durable=False), pretend={"post": "as if"})
-    assert settled(late) == "as if; sent a"
+    assert "has not seen" not in settled(late)
+    assert approved(late) == "as if; sent a"
 
 
 @pytest.mark.parametrize(
