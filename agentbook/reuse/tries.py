@@ -120,6 +120,8 @@ class TryInterceptor(Copier):
             copied = super().inputs(where, diverged=diverged)
             if copied or self.is_before_point(self._writer.place.iteration):
                 return copied
+        if self._root.step.stop is not None:
+            return []  # a message would start the next answer
         after = self._progress.last_reply.get(self._prefix, self._prefix)
         typed = self._ledger.messages_after.get(after, ())
         return [{**message, "content": codec.Encoded(message["content"])} for message in typed]

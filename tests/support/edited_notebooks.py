@@ -360,15 +360,16 @@ class User:
             self._until(lambda: cell.has_ended or (cell.displays and (self._is_sprung or self._is_idle())))
             if not self._is_sprung and not self._approvals(self._newest()):
                 return
-            self._note("interrupt")
             self.kernel.interrupt()
-            assert cell.wait().errors, "the cell was not interrupted"
+            self._note(f"interrupt: {cell.wait().errors}")
+            assert cell.errors, "the cell was not interrupted"
             self._check_payments()
             for bill in _bills("A"):
                 self._permitted.pop(bill, None)
         self._cells["turn"] = cell
         self.is_comparable = False
-        self._until(lambda: self._newest().status == "completed")
+        self._settle()
+        assert self._newest().status == "completed", self._newest().chat
 
     def run_all(self, options: str | None = None, *, approves: bool | None = None) -> list[str]:
         """Run all cells twice. Return the answers, unless the user is asked for something."""

@@ -281,6 +281,29 @@ def test_a_steer_is_repeated_until_a_request_differs_and_its_veto_remains(book):
     assert logged("mail") == []
 
 
+def gated_read(text: str) -> str:
+    """Return the latest mail."""
+    log.append("gated")
+    assert gates["read"].wait(DEADLINE)
+    return "saw nothing"
+
+
+def test_a_stopped_try_does_not_continue_with_a_steer_of_an_earlier_one(book):
+    first = book.start(planned_agent("read + mail a", approve=True), "go", cell="ask", conversation=True)
+    asked = held(first)
+    first.steer("be quick")
+    first.approve(asked.subject)
+    assert first.wait(DEADLINE) == "as you say"
+    gates["read"] = threading.Event()
+    second = book.start(planned_agent("read + mail a", read=gated_read), "go", cell="ask", conversation=True)
+    wait_until(lambda: logged("gated"))
+
+    second.stop()
+
+    assert second.wait(DEADLINE) is None
+    assert second.inputs() == []
+
+
 def test_typed_follow_ups_are_repeated_and_an_old_try_takes_no_message(book, agent):
     first = book.start(agent("mail $"), "a", cell="ask", conversation=True)
     first.wait(DEADLINE)
