@@ -120,11 +120,17 @@ class TryInterceptor(Copier):
             copied = super().inputs(where, diverged=diverged)
             if copied or self.is_before_point(self._writer.place.iteration):
                 return copied
-        if self._root.step.stop is not None:
-            return []  # a message would start the next answer
+        if self._is_stopped():
+            return []  # a steer would resume the stopped answer
         after = self._progress.last_reply.get(self._prefix, self._prefix)
         typed = self._ledger.messages_after.get(after, ())
         return [{**message, "content": codec.Encoded(message["content"])} for message in typed]
+
+    def _is_stopped(self) -> bool:
+        """Return True once the user has stopped this try. A stop that it has copied does not count."""
+        record = self._writer.fold.facts.stopped
+        is_recorded = record is not None and f"{self._prefix}{record.iteration}" not in self._ledger.stops
+        return is_recorded or self._root.step.stop is not None
 
     def count_replies(self, request: Signature) -> int:
         return len(self._ledger.equal.get(request, ()))

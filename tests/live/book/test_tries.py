@@ -301,7 +301,10 @@ def test_a_stopped_try_does_not_continue_with_a_steer_of_an_earlier_one(book):
     second.stop()
 
     assert second.wait(DEADLINE) is None
-    assert second.inputs() == []
+    second.follow_up("read only")
+    gates["read"].set()
+    second.pending(DEADLINE)
+    assert [item.mode for item in second.inputs()] == ["follow_up"]
 
 
 def test_typed_follow_ups_are_repeated_and_an_old_try_takes_no_message(book, agent):
