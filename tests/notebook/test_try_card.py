@@ -173,6 +173,22 @@ def test_update_starts_one_try_from_the_cards_message_which_the_cell_then_shows(
     assert CHECKED in later.card
 
 
+def test_the_first_cell_pretends_for_the_whole_conversation_and_no_other_cell_can(kernel):
+    def turn(options, text):
+        return kernel.execute(f"%%turn tuned --wait --run tuned -o run {options}\n{text}", cellId=f"tuned {text[0]}")
+
+    kernel.execute("mails.clear(); tuned = clerk_with('One.')")
+    turn("--pretend mail='as if'", "a")
+    turn("", "b")
+    assert turn("", "b, edited").answer == "as if"
+    assert kernel.value("run.id, [call.source for call in run.calls() if call.name == 'mail'], mails") == (
+        "('tuned--try2', ['pretend', 'pretend'], [])"
+    )
+
+    for options, text in (("--pretend mail=other", "c"), ("--keep --pretend mail=other", "a")):
+        assert "was started without these pretended values" in turn(options, text).errors[0]
+
+
 @pytest.mark.rule("a-variable-follows-the-newest-try")
 def test_a_variable_follows_the_newest_try_and_an_alias_keeps_its_own(kernel):
     def turn(options, text):

@@ -31,6 +31,7 @@ from agentbook import (
 from agentbook.base.ids import CELL_REQUEST, OPENING
 from agentbook.base.wrappers import wrap_foreign
 from agentbook.book.checking import check
+from agentbook.book.starting import Starter
 from agentbook.book.tries import CurrentCode, Message, next_try
 from agentbook.durable.runs import inputs
 from agentbook.jetstream.client.connection import Connection
@@ -215,13 +216,18 @@ def test_a_read_that_fails_now_is_reported_and_not_used(book, agent):
 @pytest.mark.rule("update-reads-again")
 def test_no_try_after_an_update_returns_a_cached_result_from_before_it(book):
     more = [tool(read_only=True, cache=True, name="search")(look)]
-    answer(book, planned_agent("search price", more=more))
-    answer(book, planned_agent("search stock", more=more))
+    clerk = planned_agent("search $", more=more)
+    first = book.start(clerk, "price", cell="ask", conversation=True)
+    first.wait(DEADLINE)
+    first.follow_up("stock", request_id=f"{CELL_REQUEST}stock")
+    first.wait(DEADLINE)
     data["price"] = "12"
 
-    answer(book, planned_agent("search stock", more=more), reread=True)
+    updated = Starter(book.core).start_again(first.id, clerk, f"{CELL_REQUEST}stock", reread=True)
+    book.get(updated).wait(DEADLINE)
 
-    assert answer(book, planned_agent("search price", more=more)) == "12"
+    edited = planned_agent("search $", more=more, style="kind")
+    assert book.start(edited, "price", cell="ask", conversation=True).wait(DEADLINE) == "12"
 
 
 def test_a_cached_read_that_had_failed_is_executed_again(book):

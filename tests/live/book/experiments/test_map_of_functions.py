@@ -90,10 +90,13 @@ def test_a_row_that_finished_after_a_halt_is_not_taken_for_changed(book, library
 
 
 @pytest.mark.anyio
-async def test_the_replay_of_a_case_runs_no_pretended_tool(book, library):
+async def test_the_replay_of_a_case_or_a_cell_runs_no_pretended_tool(book, library):
     dataset = Dataset(name="cases", cases=[Case(inputs="a")])
     for _ in range(2):
         await book.aevaluate(library.agent, dataset, name="v1", pretend={"pay": "ok"})
     library.instructions = lambda: "Be kind."
     await book.aevaluate(library.agent, dataset, name="v1", pretend={"pay": "ok"})
     assert (len(library.provider.asked), library.paid) == (4, [])
+    for _ in range(2):
+        run = await book.astart(library.agent, "a", cell="tuned", pretend={"pay": "ok"})
+        assert (await run, run.id, library.paid) == ("Paid.", "tuned", [])
