@@ -186,7 +186,7 @@ def test_the_first_cell_pretends_for_the_whole_conversation_and_no_other_cell_ca
     )
 
     for options, text in (("--pretend mail=other", "c"), ("--keep --pretend mail=other", "a")):
-        assert "was started without these pretended values" in turn(options, text).errors[0]
+        assert "was started without these pretended values" in turn(options, text).text
 
 
 @pytest.mark.rule("a-variable-follows-the-newest-try")

@@ -21,7 +21,7 @@ SCRIPTS = PACKAGE.parent / "widgets"
 READS = (
     "here no_assets saved snapshot earlier panel table graph hide compare more find batch open try show_try show_newest"
 )
-TALKS = "say withdraw withdraw_and_resume stop answer approve deny"
+TALKS = "say withdraw withdraw_and_resume stop answer approve deny keep"
 ALLOWED = {*READS.split(), *TALKS.split()}
 REFUSAL = "A visitor may chat, steer, stop, approve and deny, but not"
 
