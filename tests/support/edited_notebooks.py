@@ -333,6 +333,7 @@ class User:
 
     def toggle_pretend(self) -> None:
         """Add or remove ``--pretend``, and tune the agent."""
+        self._catch_up()
         self.edit(pretends=not self.source.pretends)
         self._settle()
         self.edit(style=f"Sir{len(self._earlier_sources)}")
