@@ -467,7 +467,7 @@ GUARDS = (
         "reuse/call_code.py",
         "for part in code.edits(recorded))",
         "for part in ())",
-        "live/book/test_tries.py::test_a_fixed_read_runs_again_and_only_the_request_after_it_is_paid_for[Agent]",
+        "live/book/test_tries.py::test_a_cached_read_is_reused_only_after_the_same_effects_and_until_it_is_edited",
     ),
     Guard(
         "tries: a veto outlives its try",
