@@ -213,9 +213,13 @@ def original_of(histories: Sequence[History], point: Call | None, value: list[Js
         copy.overlapped = not parallel.isdisjoint(_ancestry(call))
         copy.changes = changed_arguments(approvals.get(call.key))
 
+    start = -1 if point is None else usable.index(point)
+    for call, copy in zip(usable[start + 1 :], frozen[start + 1 :], strict=True):
+        if call.source == PRETEND:
+            copy.state = "open"  # it has not happened, so an equal call is new
+
     stops: dict[str, OriginalStop] = {}
     if point is not None:
-        start = usable.index(point)
         frozen[start] = _as_point(frozen[start], value)
         records = [event.record for event in events if isinstance(event.record, Stopped)]
         stops = _stops_before(point, records, usable)

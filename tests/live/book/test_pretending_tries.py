@@ -160,3 +160,12 @@ def test_a_call_that_is_not_recorded_halts_instead_of_running_for_real(book, dur
     with pytest.raises(RunHalted, match=message):
         start(book, lead, pretend={name: "as if"}).wait(DEADLINE)
     assert log == ["request"]
+
+
+def test_a_fork_does_not_reuse_a_pretended_call_after_its_point(book, agent):
+    tuned = start(book, agent("read", "mail a"), pretend=AS_IF)
+    settled(tuned)
+
+    fork = tuned.fork(code=agent("read", "mail a"), at="read", live=["mail"])
+
+    assert (settled(fork), logged("mail")) == ("saw nothing; sent a", ["mail a"])
