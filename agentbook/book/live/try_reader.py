@@ -222,19 +222,44 @@ class _Comparer:
                 continue
             if EARLIER_TRY not in question.prompt or question.input is None:
                 continue
-            arguments = _arguments(codec.plain(question.input))
+            arguments = codec.plain(question.input)
             tool = name_in(question.prompt)
-            of_tool = [effect for effect in effects if effect.label.partition("(")[0] == tool]
-            for effect in of_tool:
-                found = await self._source_call(effect.source)
-                if found is None:
+            siblings = [other for other in _last_requested(calls, call.run, tool) if other != arguments]
+            candidates = await self._replaceable(effects, tool, siblings)
+            for effect, earlier in candidates:
+                if earlier is None:
                     continue
-                changes = changes_between(_arguments(found[1].input), arguments)
+                changes = changes_between(_arguments(earlier.input), _arguments(arguments))
                 if key not in held or len(changes) <= len(held[key].changes):
                     maker = words.maker(effect.source, self._run.run)
-                    result = _result_of(found[1]) if len(of_tool) == 1 else None
+                    result = _result_of(earlier) if len(candidates) == 1 else None
                     held[key] = ArgumentDifference(tool, maker, already_called(effect.label), changes, result)
         return held
+
+    async def _replaceable(
+        self, effects: Sequence[OtherEffect], tool: str, siblings: Sequence[JsonValue]
+    ) -> list[tuple[OtherEffect, Call | None]]:
+        """Return a tool's effects with their calls, which are None after a purge.
+
+        An `Agent` holds a whole reply, so an effect is still unmatched if a sibling of the held call equals it.
+        """
+        replaceable: list[tuple[OtherEffect, Call | None]] = []
+        for effect in effects:
+            if effect.label.partition("(")[0] == tool:
+                _, earlier = await self._source_call(effect.source) or (None, None)
+                if earlier is None or earlier.input not in siblings:
+                    replaceable.append((effect, earlier))
+        return replaceable
+
+
+def _last_requested(calls: Sequence[Call], run: str, tool: str) -> list[JsonValue]:
+    """Return the arguments of each call of a tool in a run's latest model reply."""
+    latest = next((call for call in reversed(calls) if call.kind == "model" and call.run == run), None)
+    match latest and latest.output:
+        case {"tool_calls": list(requested)}:
+            return [item.get("input") for item in requested if isinstance(item, dict) and item.get("name") == tool]
+        case _:
+            return []
 
 
 def _result_of(call: Call) -> codec.Encoded | None:

@@ -220,18 +220,18 @@ def test_a_held_call_is_compared_with_the_earlier_one_which_is_listed_until_it_i
 
 @pytest.mark.parametrize("agent", [planned_agent, planned_pydantic_agent], ids=["Agent", "Pydantic AI"])
 def test_keeping_the_earlier_call_returns_its_result_and_that_call_still_guards_later_tries(book, agent):
-    answered(book, agent("mail a"))
+    answered(book, agent("mail x + mail a"))
 
     for wording in "bc":
-        run = book.start(agent(f"mail {wording}"), "go", cell="ask")
+        run = book.start(agent(f"mail x + mail {wording}"), "go", cell="ask")
         run.pending(DEADLINE)
         (ask,) = card(run).asks
         assert ask.keep
         assert "--pretend mail=" in ask.html
         book.core.service.call(act, run, {"type": "keep", "subject": ask.subject})
-        assert run.wait(DEADLINE) == "sent a"
+        assert run.wait(DEADLINE) == "sent x; sent a"
 
-    assert logged("mail") == ["mail a"]
+    assert sorted(logged("mail")) == ["mail a", "mail x"]
     assert "kept the result of try 1" in str(card(run))
     assert "already called" not in str(card(run))
     assert "<summary>May mail run?</summary>" in render_html(card(run))
