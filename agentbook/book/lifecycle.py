@@ -244,8 +244,7 @@ class Lifecycle:
     def _shut(self, stopping: concurrent.futures.Future[None], timeout: float | None) -> None:
         with contextlib.suppress(TimeoutError):
             stopping.result(timeout)
-        del self._disconnect[self._service]  # `_stop` has closed that connection, or its time is up
-        self._release()
+        self._release()  # it also closes the service loop's connection, if the time of `_stop` was up
         self.core.last_writers = []
         lingering.pop(self.core, None)
 

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 from support.deadlines import DEADLINE, NEVER
-from support.processes import environment
+from support.processes import environment, wait_until
 
 from agentbook import Agent, ScriptedModel, Settings, ToolCall, handler, tool
 from agentbook.base.errors import UsageError
@@ -83,6 +83,19 @@ def test_close_does_not_wait_for_a_safe_tool(new_book, blocker, monkeypatch, nam
     book.start(agent_of(blocker, name), "hi")
     assert blocker.started.wait(DEADLINE)
     book.close()
+
+
+@pytest.mark.usefixtures("patient_close")
+def test_close_disconnects_even_if_its_time_is_up(new_book, blocker, monkeypatch):
+    monkeypatch.setattr("agentbook.book.lifecycle._STOP_SECONDS", 0)
+    book = new_book()
+    book.start(agent_of(blocker, "blocking"), "hi")
+    assert blocker.started.wait(DEADLINE)
+
+    book.close()
+
+    wait_until(book.core.service.loop.is_closed)
+    assert not book.core.connection.connected
 
 
 @pytest.mark.usefixtures("patient_close")
