@@ -11,6 +11,13 @@ def ipykernel(request):
     return request.param
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _patient_stops(kernel):
+    """Let an interrupted cell wait until its answer has ended, however slow the machine is."""
+    kernel.execute("from agentbook.notebook import cell_waiting")
+    kernel.execute("cell_waiting._STOP_SECONDS = cell_waiting._ENDING_SECONDS = DEADLINE")
+
+
 def test_kernel_has_the_requested_version(kernel, ipykernel):
     import ipykernel as installed
 

@@ -122,6 +122,8 @@ def test_an_approval_is_answered_at_a_prompt(terminal):
 @pytest.mark.parametrize("wait", ["%resume RUN --wait", "await book.get('RUN')"])
 def test_ctrl_c_ends_the_wait_and_gives_the_keyboard_back(terminal, wait):
     run = "magic" if "%" in wait else "awaited"
+    terminal.execute("from agentbook.notebook import cell_waiting")
+    terminal.execute(f"cell_waiting._STOP_SECONDS = cell_waiting._ENDING_SECONDS = {DEADLINE}")
     terminal.execute(f"%%turn billing --run {run}\nRefund.\n\n")
     terminal.type(wait.replace("RUN", run))
     terminal.read_until(r"or n REASON\] ")

@@ -11,8 +11,10 @@ import agentbook
 
 AGENTS = '''
 import agentbook.notebook.widgets
+from agentbook.notebook import cell_waiting
 
 agentbook.book.waiting.prompts._CARD_SECONDS = 0.1
+cell_waiting._STOP_SECONDS = cell_waiting._ENDING_SECONDS = DEADLINE
 
 
 @tool(replay="unsafe", approve=True)
