@@ -1,5 +1,9 @@
 /** @type {[seconds: number, unit: string][]} */
-const AGE_UNITS = [[86_400, "d"], [3_600, "h"], [60, "min"]];
+const AGE_UNITS = [
+  [86_400, "d"],
+  [3_600, "h"],
+  [60, "min"],
+];
 
 // Format an age in its largest unit. Seconds advance in steps of five, so that the display does not flicker.
 /** @param {string} created @param {number} now */

@@ -27,11 +27,16 @@ class BatchCard {
     this.tablePane = make("div", { role: "tabpanel", "aria-label": "Table" }, this.summary, this.table.root);
     this.graphPane = make("div", { role: "tabpanel", "aria-label": "Graph" }, this.sample);
     const tabs = new Tabs("Views of the batch", (name) => this.showTab(name));
-    tabs.show([["table", "Table"], ["graph", "Graph"]]);
+    tabs.show([
+      ["table", "Table"],
+      ["graph", "Graph"],
+    ]);
     tabs.select("table");
     const top = make("div", { class: "ab-top" }, this.head, this.tries, tabs.root);
     this.root = make("div", { class: "agentbook-run ab-batch", role: "group" });
-    this.footer = new Footer(model, (message, done) => this.channel.send(message, (reply) => done(reply.message, reply)));
+    this.footer = new Footer(model, (message, done) =>
+      this.channel.send(message, (reply) => done(reply.message, reply)),
+    );
     this.footer.root.hidden = this.footer.button.hidden;
     this.root.append(top, this.progress, this.tablePane, this.graphPane, this.footer.root);
     el.append(this.root);

@@ -19,7 +19,11 @@ const BUSY = 500; // milliseconds without an acknowledgement after which the ker
 const SILENT = 10_000; // the kernel sends heartbeats more often than this while the run is running
 const AGES = 30_000;
 
-const CARD_TABS = [["chat", "Chat"], ["timeline", "Timeline"], ["graph", "Graph"]];
+const CARD_TABS = [
+  ["chat", "Chat"],
+  ["timeline", "Timeline"],
+  ["graph", "Graph"],
+];
 
 export class Card {
   /** @param {ab.Model<ab.CardMessage>} model @param {HTMLElement} el */
@@ -322,7 +326,8 @@ export class Card {
   showState() {
     const { state, tone, since, recorded } = this.frame;
     const [first, ...more] = state.split(" · ");
-    const ago = recorded && (Date.now() - Date.parse(recorded) < 60_000 ? "just now" : `${age(recorded, Date.now())} ago`);
+    const ago =
+      recorded && (Date.now() - Date.parse(recorded) < 60_000 ? "just now" : `${age(recorded, Date.now())} ago`);
     this.state.className = `ab-state ab-tone-${tone}`;
     this.state.setAttribute("aria-live", recorded ? "off" : "polite");
     const label = [ago ? `${first} ${ago}` : first, ...more].join(" · ");

@@ -64,7 +64,8 @@ function followAddress(card) {
 // Let a page that embeds the file fit its frame to the card.
 function reportHeight() {
   document.body.classList.add("framed");
-  const report = () => window.parent.postMessage({ agentbookHeight: document.body.getBoundingClientRect().height }, "*");
+  const report = () =>
+    window.parent.postMessage({ agentbookHeight: document.body.getBoundingClientRect().height }, "*");
   new ResizeObserver(report).observe(document.body);
 }
 

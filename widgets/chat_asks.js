@@ -7,37 +7,71 @@ const TOOLBARS = 100; // px at the top of a notebook's window
 const SETTLE = 700; // ms, longer than a double click
 
 const HAPPENED = {
-  label: "It happened…", ask: "Return value: JSON or plain text (optional)", go: "Record that it happened",
+  label: "It happened…",
+  ask: "Return value: JSON or plain text (optional)",
+  go: "Record that it happened",
   message: (text) => ({ type: "resolve", outcome: "happened", text }),
 };
 const RUN_IT = {
-  label: "It did not happen: run it", said: "The call runs again with the same idempotency key.", go: "Run it",
+  label: "It did not happen: run it",
+  said: "The call runs again with the same idempotency key.",
+  go: "Run it",
   message: () => ({ type: "resolve", outcome: "did_not_happen" }),
 };
-const DID_NOT_HAPPEN = { ...RUN_IT, label: "It did not happen…", said: "The call does not run again.", go: "Record that it did not happen" };
+const DID_NOT_HAPPEN = {
+  ...RUN_IT,
+  label: "It did not happen…",
+  said: "The call does not run again.",
+  go: "Record that it did not happen",
+};
 const FAILED = {
-  label: "It failed…", ask: "Error message", go: "Record that it failed",
+  label: "It failed…",
+  ask: "Error message",
+  go: "Record that it failed",
   message: (text) => ({ type: "resolve", outcome: "failed", text }),
 };
 const RAISE = {
-  label: "Raise the limit…", ask: "New total budget", go: "Raise and resume",
+  label: "Raise the limit…",
+  ask: "New total budget",
+  go: "Raise and resume",
   message: (text) => ({ type: "raise", text }),
 };
 const DENY = {
-  label: "Deny…", ask: "Reason, sent to the model (optional)", go: "Deny",
+  label: "Deny…",
+  ask: "Reason, sent to the model (optional)",
+  go: "Deny",
   message: (text) => ({ type: "deny", text }),
 };
 const PRETEND = {
-  label: "Pretend it returned…", ask: "Return value: JSON or plain text", go: "Continue without the call", privileged: true,
+  label: "Pretend it returned…",
+  ask: "Return value: JSON or plain text",
+  go: "Continue without the call",
+  privileged: true,
   message: (text) => ({ type: "pretend", text }),
 };
 const STOP_HERE = {
-  label: "Stop here", said: "This ends the fork. The original is not affected.", go: "End the fork", privileged: true,
+  label: "Stop here",
+  said: "This ends the fork. The original is not affected.",
+  go: "End the fork",
+  privileged: true,
   message: () => ({ type: "cancel" }),
 };
-const approving = (changes) => (Object.keys(changes).length > 0 ? { type: "edit_arguments", changes } : { type: "approve" });
-const EDIT = { label: "Edit arguments…", go: "Approve with these arguments", edits: true, privileged: true, message: (_, changes) => approving(changes) };
-const FOR_REAL = { ...EDIT, label: "Run it for real…", said: "The call has its real effects.", go: "Run it for real", privileged: false };
+const approving = (changes) =>
+  Object.keys(changes).length > 0 ? { type: "edit_arguments", changes } : { type: "approve" };
+const EDIT = {
+  label: "Edit arguments…",
+  go: "Approve with these arguments",
+  edits: true,
+  privileged: true,
+  message: (_, changes) => approving(changes),
+};
+const FOR_REAL = {
+  ...EDIT,
+  label: "Run it for real…",
+  said: "The call has its real effects.",
+  go: "Run it for real",
+  privileged: false,
+};
 
 // A click must apply to what the user has read, so the buttons of a card ignore clicks briefly after it appears or
 // moves. That state is kept in the DOM, because each widget has its own copy of this module and can move the others'
@@ -90,7 +124,8 @@ export class Asks {
     // When a button moves under a stationary pointer, the browser reports that the pointer has entered it.
     document.addEventListener("pointermove", trackPointer, true);
     this.root.addEventListener("pointerover", (event) => {
-      if (targetOf(event).matches(".ab-answers button") && pointOf(event) === pointer) settle(targetOf(event).parentElement);
+      if (targetOf(event).matches(".ab-answers button") && pointOf(event) === pointer)
+        settle(targetOf(event).parentElement);
     });
   }
 
@@ -98,13 +133,15 @@ export class Asks {
   /** @param {MouseEvent} event */
   guardClick(event) {
     const answers = targetOf(event).closest(".ab-answers button")?.parentElement;
-    if (answers && (event.detail > 1 || (event.detail === 1 && answers.hasAttribute("data-settling")))) event.stopPropagation();
+    if (answers && (event.detail > 1 || (event.detail === 1 && answers.hasAttribute("data-settling"))))
+      event.stopPropagation();
   }
 
   // A held or repeated key must not also confirm the form or question that the first press opened.
   /** @param {KeyboardEvent} event */
   guardKey(event) {
-    const decides = (event.key === "Enter" && !event.isComposing) || (event.key === " " && targetOf(event).matches("button"));
+    const decides =
+      (event.key === "Enter" && !event.isComposing) || (event.key === " " && targetOf(event).matches("button"));
     const repeated = event.repeat || event.timeStamp - this.pressed < SETTLE;
     this.pressed = decides ? event.timeStamp : undefined;
     if (decides && repeated && targetOf(event).closest(".ab-answers")) {
@@ -135,29 +172,50 @@ export class Asks {
   // Scroll to a new question only if the user is viewing the timeline below it, as after Run All, and would miss it.
   reveal() {
     const below = this.root.closest(".agentbook-chat")?.querySelector(":scope > details[open]");
-    if (below?.getBoundingClientRect().bottom > window.innerHeight / 3 && this.root.getBoundingClientRect().top < TOOLBARS) {
+    if (
+      below?.getBoundingClientRect().bottom > window.innerHeight / 3 &&
+      this.root.getBoundingClientRect().top < TOOLBARS
+    ) {
       this.root.scrollIntoView({ block: "center" });
     }
   }
 
   /** @param {ab.Ask} ask */
   card(ask) {
-    const [question, ...rows] = ask.html ? /** @type {Element[]} */ (inert(ask.html)) : [make("b", { class: "ab-text" }, ask.title)];
-    const marked = (ask.held ?? []).map(([text, tag]) => (["b", "code", "ins", "del"].includes(tag) ? make(/** @type {ab.Mark} */ (tag), {}, text) : text));
+    const [question, ...rows] = ask.html
+      ? /** @type {Element[]} */ (inert(ask.html))
+      : [make("b", { class: "ab-text" }, ask.title)];
+    const marked = (ask.held ?? []).map(([text, tag]) =>
+      ["b", "code", "ins", "del"].includes(tag) ? make(/** @type {ab.Mark} */ (tag), {}, text) : text,
+    );
     const title = marked.length > 0 ? make("div", { class: "ab-text ab-held" }, ...marked) : question;
     const shown = rows.filter((row) => title === question || row.matches(".ab-warning")); // a held call has its arguments
     const label = (question.querySelector("b") ?? question).textContent;
     const detail = ask.detail ? make("div", { class: "ab-text" }, ask.detail) : undefined;
     const answers = make("div", { class: "ab-answers" });
-    const card = make("div", { class: `ab-ask ab-ask-${ask.kind}`, role: "group", tabindex: -1, "aria-label": label }, title, ...shown, detail, ...inert(ask.difference ?? ""), answers);
+    const card = make(
+      "div",
+      { class: `ab-ask ab-ask-${ask.kind}`, role: "group", tabindex: -1, "aria-label": label },
+      title,
+      ...shown,
+      detail,
+      ...inert(ask.difference ?? ""),
+      answers,
+    );
     if (!["unreadable", "rerun"].includes(ask.kind)) this.choices(ask, answers);
     return card;
   }
 
   /** @param {ab.Ask} ask @param {HTMLElement} answers */
   choices(ask, answers) {
-    const now = (label, message, kind) => make("button", { type: "button", class: kind, onclick: () => this.go(ask, answers, message) }, label);
-    const later = (form) => make("button", { type: "button", class: form.privileged && "ab-privileged", onclick: () => this.form(ask, answers, form) }, form.label);
+    const now = (label, message, kind) =>
+      make("button", { type: "button", class: kind, onclick: () => this.go(ask, answers, message) }, label);
+    const later = (form) =>
+      make(
+        "button",
+        { type: "button", class: form.privileged && "ab-privileged", onclick: () => this.form(ask, answers, form) },
+        form.label,
+      );
     const pretend = ask.pretend ? [later(PRETEND)] : [];
     // A decision shows its main action and the opposite one. A question shows all the choices that its author offers.
     let further = [];
@@ -169,7 +227,9 @@ export class Asks {
     else if (ask.kind === "unknown") decide(later(HAPPENED), later(DID_NOT_HAPPEN), later(FAILED));
     else if (ask.held) decide(...pretend, later(FOR_REAL), later(DENY), later(STOP_HERE));
     else if (ask.kind === "approval") {
-      const forRun = ask.runs_code ? [now("Allow for the rest of this run", { type: "approve_for_run" }, "ab-privileged")] : [];
+      const forRun = ask.runs_code
+        ? [now("Allow for the rest of this run", { type: "approve_for_run" }, "ab-privileged")]
+        : [];
       const edit = ask.fields ? [later(EDIT)] : [];
       decide(now("Approve", { type: "approve" }), later(DENY), ...forRun, ...edit, ...pretend);
       if (ask.keep) answers.prepend(now("Keep the earlier one", { type: "keep" }));
@@ -183,7 +243,10 @@ export class Asks {
       if (actions.length > 2 && ask.choices[0][1] === "resume") actions.push(actions.shift());
       decide(...actions);
     } else if (ask.kind === "error") {
-      answers.replaceChildren(now("Resume with the current code", { type: "resume" }), ...ask.choices.map(([label, type]) => now(label, { type }, "ab-drop")));
+      answers.replaceChildren(
+        now("Resume with the current code", { type: "resume" }),
+        ...ask.choices.map(([label, type]) => now(label, { type }, "ab-drop")),
+      );
       further = [now("Retry the turn", { type: "retry" })];
     } else if (ask.choices.length > 0) {
       answers.replaceChildren(...ask.choices.map(([label, value]) => now(label, { type: "answer", value })));
@@ -195,7 +258,8 @@ export class Asks {
     }
     // An unknown outcome or a refused call has no default action, and a possible duplicate is never the default.
     const mayDuplicate = ask.difference && !ask.keep;
-    if (!["halt", "unknown", "mismatch"].includes(ask.kind) && !mayDuplicate) answers.querySelector("button").classList.add("ab-primary");
+    if (!["halt", "unknown", "mismatch"].includes(ask.kind) && !mayDuplicate)
+      answers.querySelector("button").classList.add("ab-primary");
     answers.append(this.more(further), ...further);
     settle(answers);
   }
@@ -213,7 +277,11 @@ export class Asks {
       show(isOpen);
       this.onMore(isOpen);
     };
-    const button = make("button", { type: "button", class: further.length > 0 ? "ab-further" : "ab-further ab-for-box", onclick }, "More");
+    const button = make(
+      "button",
+      { type: "button", class: further.length > 0 ? "ab-further" : "ab-further ab-for-box", onclick },
+      "More",
+    );
     show(false);
     return button;
   }
@@ -233,8 +301,12 @@ export class Asks {
 
   form(ask, answers, { ask: label, said, go, message, edits }) {
     const field = label ? this.field(ask, label) : undefined;
-    const fields = ((edits && ask.fields) || []).map((described) => ({ name: described.name, ...formField(described) }));
-    const changes = () => Object.fromEntries(fields.map(({ name, changed }) => [name, changed()]).filter(([, text]) => text !== undefined));
+    const fields = ((edits && ask.fields) || []).map((described) => ({
+      name: described.name,
+      ...formField(described),
+    }));
+    const changes = () =>
+      Object.fromEntries(fields.map(({ name, changed }) => [name, changed()]).filter(([, text]) => text !== undefined));
     const act = () => this.go(ask, answers, message(field?.value ?? "", changes()));
     const back = () => {
       this.choices(ask, answers);
@@ -247,7 +319,12 @@ export class Asks {
     for (const { control } of fields) control.addEventListener("keydown", (event) => event.key === "Escape" && back());
     const button = make("button", { type: "button", class: "ab-primary", onclick: act }, go);
     const lead = field ?? (said ? make("span", { class: "ab-dim" }, said) : "");
-    answers.replaceChildren(...fields.map(({ row }) => row), lead, button, make("button", { type: "button", onclick: back }, "Back"));
+    answers.replaceChildren(
+      ...fields.map(({ row }) => row),
+      lead,
+      button,
+      make("button", { type: "button", onclick: back }, "Back"),
+    );
     settle(answers);
     (field ?? fields[0]?.control ?? button).focus();
   }

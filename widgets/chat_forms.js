@@ -6,13 +6,21 @@ import { bdi, make, viewName } from "./dom.js";
 /** @param {ab.FormField} field */
 export function formField({ label, text, is_json: isJson, hint, choices }) {
   const options = [...new Set([...choices, text])].map((choice) => make("option", { value: choice }, choice));
-  const control = choices.length > 0 ? make("select", {}, ...options) : make("textarea", { rows: 1, spellcheck: "false" });
+  const control =
+    choices.length > 0 ? make("select", {}, ...options) : make("textarea", { rows: 1, spellcheck: "false" });
   control.className = `ab-field${isJson ? " ab-json" : ""}`;
   control.setAttribute("aria-label", label);
   control.value = text;
   const initial = control.value; // a text area normalizes line breaks
-  const changed = () => (control.value === initial ? undefined : isJson ? control.value : JSON.stringify(control.value));
-  const row = make("label", { class: "ab-form-row" }, bdi(label), control, hint ? make("span", { class: "ab-dim" }, hint) : undefined);
+  const changed = () =>
+    control.value === initial ? undefined : isJson ? control.value : JSON.stringify(control.value);
+  const row = make(
+    "label",
+    { class: "ab-form-row" },
+    bdi(label),
+    control,
+    hint ? make("span", { class: "ab-dim" }, hint) : undefined,
+  );
   return { row, control, changed };
 }
 
@@ -104,7 +112,11 @@ export class Repeater {
   }
 
   ask() {
-    const confirm = make("button", { type: "button", class: "ab-primary", onclick: (event) => event.detail > 1 || this.start() }, "Run it for real");
+    const confirm = make(
+      "button",
+      { type: "button", class: "ab-primary", onclick: (event) => event.detail > 1 || this.start() },
+      "Run it for real",
+    );
     const cancel = make("button", { type: "button", onclick: () => this.close() }, "Cancel");
     this.form.replaceChildren(confirm, cancel, dim(`${EFFECT_NOTE} ${AGAIN_NOTE}`));
     this.form.hidden = false;

@@ -19,7 +19,12 @@ export class Panel {
       this.forker.follow(name);
     });
     const loading = make("div", { class: "ab-label" }, "Loading… If a cell is running, this loads when it finishes.");
-    this.body = make("div", { class: "ab-pane", tabindex: 0, role: "tabpanel", "aria-label": "Preview" }, ...preview, loading);
+    this.body = make(
+      "div",
+      { class: "ab-pane", tabindex: 0, role: "tabpanel", "aria-label": "Preview" },
+      ...preview,
+      loading,
+    );
     const buttons = make("div", { class: "ab-actions" }, ...actions.map(({ button }) => button));
     const bar = make("div", { class: "ab-tabbar" }, this.tabs.root, buttons);
     this.root = make("div", { class: "ab-panel" }, bar, ...actions.map(({ form }) => form), this.body);

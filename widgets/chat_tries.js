@@ -34,9 +34,23 @@ export class Tries {
     this.update = this.link("Update", "update");
     Object.assign(this.update, { className: "ab-update", title: UPDATE });
     this.notice = make("div", { role: "status" });
-    this.bar = make("div", { class: "ab-bar ab-news", hidden: true }, this.notice, this.update, this.newest, this.fork, this.back, this.compare);
+    this.bar = make(
+      "div",
+      { class: "ab-bar ab-news", hidden: true },
+      this.notice,
+      this.update,
+      this.newest,
+      this.fork,
+      this.back,
+      this.compare,
+    );
     this.menuItem = make("span", { hidden: true });
-    this.effects = make("div", { class: "ab-other-effects", role: "group", "aria-label": "Calls of other tries", hidden: true });
+    this.effects = make("div", {
+      class: "ab-other-effects",
+      role: "group",
+      "aria-label": "Calls of other tries",
+      hidden: true,
+    });
   }
 
   /** @param {string} label @param {string} sign @param {"previous" | "next"} side */
@@ -77,7 +91,11 @@ export class Tries {
     this.root.hidden = !tries;
     if (tries && differs((each) => each.tries)) this.showPosition(tries);
     if (differs((each) => [each.lead, each.news, each.reads, each.tries?.html, each.left_out])) {
-      this.notice.replaceChildren(make("b", {}, lead), ` ${news} `, ...inert(`${reads?.html ?? ""} ${tries?.html ?? ""}`));
+      this.notice.replaceChildren(
+        make("b", {}, lead),
+        ` ${news} `,
+        ...inert(`${reads?.html ?? ""} ${tries?.html ?? ""}`),
+      );
       if (frame.left_out) this.notice.append(make("div", { class: "ab-left-out" }, frame.left_out));
     }
     if (differs((each) => [each.tries?.effects, each.tries?.more_effects])) this.showEffects(tries);
@@ -93,7 +111,8 @@ export class Tries {
     this.back.hidden = !original;
     this.bar.classList.toggle("ab-why", !lead && !news);
     this.bar.hidden = !this.notice.textContent.trim() && !this.bar.querySelector("button:not([hidden])");
-    if (differs((each) => [each.state, each.ended])) this.showComparison(!this.comparison.hidden && !this.compare.hidden);
+    if (differs((each) => [each.state, each.ended]))
+      this.showComparison(!this.comparison.hidden && !this.compare.hidden);
   }
 
   /** @param {ab.TryNote} tries */

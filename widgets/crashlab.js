@@ -14,8 +14,16 @@ const LABORATORY_BUTTONS = {
   take_over: ["Take over in another process", "ab-primary"],
   wake: ["Wake the frozen process"],
 };
-const SIGNALS = [["crash", "killed (SIGKILL)"], ["stall", "frozen (SIGSTOP)"]];
-const PREDICTIONS = [["", "nothing"], ["0", "no refund"], ["1", "one refund"], ["2", "two refunds"]];
+const SIGNALS = [
+  ["crash", "killed (SIGKILL)"],
+  ["stall", "frozen (SIGSTOP)"],
+];
+const PREDICTIONS = [
+  ["", "nothing"],
+  ["0", "no refund"],
+  ["1", "one refund"],
+  ["2", "two refunds"],
+];
 
 class LaboratoryBar {
   /** @param {ab.Host} host @param {HTMLElement} element */
@@ -63,7 +71,9 @@ class LaboratoryBar {
 
   // The cell has chosen the experiment. Above the chat, the buttons stay in place and in sight while the chat grows.
   buildWithoutForm() {
-    this.element.replaceChildren(make("div", { class: "ab-bar ab-controls" }, ...this.buttons, this.status, this.effects));
+    this.element.replaceChildren(
+      make("div", { class: "ab-bar ab-controls" }, ...this.buttons, this.status, this.effects),
+    );
     this.element.parentNode.prepend(this.element);
   }
 
@@ -78,7 +88,11 @@ class LaboratoryBar {
     const fault = make(
       "div",
       {},
-      choice("agent", "Agent", agents.map(({ name }) => [name])),
+      choice(
+        "agent",
+        "Agent",
+        agents.map(({ name }) => [name]),
+      ),
       make("label", {}, this.saga, " as a saga"),
       choice("failpoint", "Failpoint", []),
       choice("tool", "Tool", []),
@@ -156,7 +170,9 @@ class LaboratoryBar {
     this.buttons[0].textContent = label;
     this.selects.tool.parentNode.hidden = tool === undefined;
     const saga = this.saga.checked ? ", as a saga" : "";
-    const who = this.agent.own ? `${this.agent.name} really executes its tools${saga}` : "An example clerk refunds an order";
+    const who = this.agent.own
+      ? `${this.agent.name} really executes its tools${saga}`
+      : "An example clerk refunds an order";
     const where = tool ? ` in ${tool},` : "";
     const when = this.failpoints[failpoint].replace(", ", " and ");
     const plan = `“${label}” ${verb} its process${where} when ${when}`;

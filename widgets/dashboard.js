@@ -206,7 +206,10 @@ class Needs {
     if (!this.requests.has(line.run)) this.addRequests(line);
     const { asks, waited } = this.requests.get(line.run);
     asks.show(line.asks);
-    const [since] = line.asks.map((ask) => ask.since).filter(Boolean).sort();
+    const [since] = line.asks
+      .map((ask) => ask.since)
+      .filter(Boolean)
+      .sort();
     const text = since ? age(since, Date.now()) : "now";
     waited.textContent = text === "now" ? "" : ` · waiting for ${text}`;
   }

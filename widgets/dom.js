@@ -58,7 +58,8 @@ function inertNode(node) {
   }
   const classes = [...node.classList].filter((name) => INERT_CLASS.test(name));
   if (classes.length > 0) copy.classList.add(...classes);
-  if ("href" in copy && copy.href) Object.assign(copy, { title: copy.href, target: "_blank", rel: "noopener noreferrer" });
+  if ("href" in copy && copy.href)
+    Object.assign(copy, { title: copy.href, target: "_blank", rel: "noopener noreferrer" });
   copy.append(...[...node.childNodes].map(inertNode));
   return copy;
 }
@@ -82,7 +83,11 @@ export function copyButton(what, text) {
 export function copyable(html) {
   const holder = make("div", {}, ...inert(html));
   for (const code of holder.querySelectorAll("pre.ab-listing, .ab-md pre")) {
-    const block = make("div", { class: "ab-code" }, copyButton("the code", () => code.textContent));
+    const block = make(
+      "div",
+      { class: "ab-code" },
+      copyButton("the code", () => code.textContent),
+    );
     code.replaceWith(block);
     block.append(code);
   }

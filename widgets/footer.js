@@ -17,7 +17,11 @@ export class Footer {
     this.export = make("button", { type: "button", class: "ab-export", onclick: () => this.download() }, "Export…");
     const offered = model.get?.("may")?.includes("run") ? [...items, this.export] : items;
     this.menu = make("div", { class: "ab-menu", role: "group", "aria-label": "Menu" }, ...offered);
-    this.button = make("button", { type: "button", hidden: offered.length === 0, onclick: () => this.show(Boolean(this.menu.hidden)) }, "Menu");
+    this.button = make(
+      "button",
+      { type: "button", hidden: offered.length === 0, onclick: () => this.show(Boolean(this.menu.hidden)) },
+      "Menu",
+    );
     this.root = make("div", { class: "ab-bar ab-foot" }, this.totals, this.button, this.menu, this.notice);
     this.root.addEventListener("keydown", (event) => {
       if (event.key !== "Escape") return;

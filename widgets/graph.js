@@ -166,7 +166,9 @@ export class GraphTab {
   // The view follows the run until the user scrolls, and again once they have scrolled to the end.
   isFollowing() {
     const { scrollTop, scrollHeight, clientHeight } = this.drawing;
-    return this.followedTo === undefined || this.followedTo === scrollTop || scrollHeight - scrollTop - clientHeight < 8;
+    return (
+      this.followedTo === undefined || this.followedTo === scrollTop || scrollHeight - scrollTop - clientHeight < 8
+    );
   }
 
   // `scrollIntoView` would also scroll the notebook.

@@ -51,6 +51,7 @@ export default () => {
       started.finally(() => model.off("msg:custom", hold));
       return () => stop?.();
     },
-    render: (view) => loading.then((widget) => renderIfLive(widget, view)).catch((error) => showFailure(view.el, error)),
+    render: (view) =>
+      loading.then((widget) => renderIfLive(widget, view)).catch((error) => showFailure(view.el, error)),
   };
 };

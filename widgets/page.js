@@ -22,7 +22,10 @@ class Model {
     this.run = run;
     this.listeners = new Set();
     // Every stream starts with snapshots.
-    this.handlers = { snapshot: ({ id, part }) => queueMicrotask(() => this.tell({ type: "done", id, part })), ...handlers };
+    this.handlers = {
+      snapshot: ({ id, part }) => queueMicrotask(() => this.tell({ type: "done", id, part })),
+      ...handlers,
+    };
     this.close = widget.render({ model: this, el: main });
   }
 
@@ -46,7 +49,12 @@ class Model {
   // Never retry automatically: by then the run may differ from what the user saw.
   async post({ run = this.run, ...message }) {
     const { id, part } = message;
-    const failed = (problem) => ({ type: "error", id, part, message: problem.message + (problem.final ? "" : " Try again when the server is back.") });
+    const failed = (problem) => ({
+      type: "error",
+      id,
+      part,
+      message: problem.message + (problem.final ? "" : " Try again when the server is back."),
+    });
     const path = run === undefined ? "page/messages" : `page/runs/${encodeURIComponent(run)}/messages`;
     const reply = await request(path, JSON.stringify(message)).catch(failed);
     this.tell(reply);
@@ -141,7 +149,8 @@ function navigate() {
 function openScreen() {
   if (caller.run && !location.hash.startsWith("#/runs/")) history.replaceState(null, "", addressOf(caller.run));
   const address = location.hash || "#/";
-  for (const link of /** @type {HTMLAnchorElement[]} */ ([...nav.children])) link.setAttribute("aria-current", link.hash === address && "page");
+  for (const link of /** @type {HTMLAnchorElement[]} */ ([...nav.children]))
+    link.setAttribute("aria-current", link.hash === address && "page");
   const run = new URLSearchParams(address.replace("#/runs/", "run=")).get("run");
   const batch = new URLSearchParams(address.replace("#/batches/", "batch=")).get("batch") ?? "";
   main.focus({ preventScroll: true });
@@ -188,35 +197,68 @@ function showCaller(found) {
   document.body.dataset.may = may.join(" ");
   nav.hidden = !caller || Boolean(caller.run);
   who.hidden = !caller;
-  who.firstElementChild.replaceChildren(bdi(caller?.name), may.includes("run") ? "" : may.includes("talk") ? " · may answer" : " · may read");
+  who.firstElementChild.replaceChildren(
+    bdi(caller?.name),
+    may.includes("run") ? "" : may.includes("talk") ? " · may answer" : " · may read",
+  );
 }
 
 function notice(title, ...parts) {
   clear();
-  main.append(make("section", { class: "page-panel" }, make("h2", {}, make("span", { role: "alert" }, title)), ...parts));
+  main.append(
+    make("section", { class: "page-panel" }, make("h2", {}, make("span", { role: "alert" }, title)), ...parts),
+  );
 }
 
 /** @param {Problem} problem */
 function refused({ status, message }) {
   if (status === 401) askForLink("This link is invalid.", "It has expired, was revoked, or is incomplete. ");
   else if (!caller) askForLink("This link does not give access to the page.", `${message} `);
-  else notice("Cannot show this page.", make("p", {}, message), make("p", {}, make("a", { href: "." }, caller.run ? "Back to your run" : "Back to all runs")));
+  else
+    notice(
+      "Cannot show this page.",
+      make("p", {}, message),
+      make("p", {}, make("a", { href: "." }, caller.run ? "Back to your run" : "Back to all runs")),
+    );
 }
 
 function askForLink(title, why) {
   token.forget();
   showCaller(undefined);
   const label = "Paste a link or a token";
-  const field = make("input", { type: "password", placeholder: label, "aria-label": label, required: true, autocomplete: "off" });
+  const field = make("input", {
+    type: "password",
+    placeholder: label,
+    "aria-label": label,
+    required: true,
+    autocomplete: "off",
+  });
   const form = make("form", {}, field, make("button", {}, "Open"));
   form.addEventListener("submit", (event) => {
     event.preventDefault();
     token.value = field.value.trim().split("token=").at(-1);
     navigate();
   });
-  const [serve, issue] = ["agentbook serve", "agentbook token NAME --for talk"].map((command) => make("code", {}, command));
-  const own = make("p", {}, "If that is you: ", serve, " prints your link when it starts, and ", issue, " creates one for a colleague.");
-  const back = token.ofBrowser() ? make("p", {}, "This browser is still signed in with another link. ", make("a", { href: "." }, "Continue with that link")) : "";
+  const [serve, issue] = ["agentbook serve", "agentbook token NAME --for talk"].map((command) =>
+    make("code", {}, command),
+  );
+  const own = make(
+    "p",
+    {},
+    "If that is you: ",
+    serve,
+    " prints your link when it starts, and ",
+    issue,
+    " creates one for a colleague.",
+  );
+  const back = token.ofBrowser()
+    ? make(
+        "p",
+        {},
+        "This browser is still signed in with another link. ",
+        make("a", { href: "." }, "Continue with that link"),
+      )
+    : "";
   notice(title, make("p", {}, why, "Ask the person who runs this server for a link."), back, own, form);
 }
 

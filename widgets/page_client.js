@@ -29,7 +29,9 @@ function stores() {
 const allowsMore = (one, other) => (Number(!one.run) - Number(!other.run) || one.may.length - other.may.length) > 0;
 
 export const token = {
-  value: stores().map((store) => store.getItem(KEY)).find(Boolean),
+  value: stores()
+    .map((store) => store.getItem(KEY))
+    .find(Boolean),
   ofBrowser: () => stores()[1]?.getItem(KEY),
   // Replace the browser's token only if it is invalid or permits less, so that trying a colleague's link signs nobody
   // out.
@@ -39,7 +41,12 @@ export const token = {
     const [value, held] = [token.value, token.ofBrowser()];
     tab?.setItem(KEY, value);
     if (held === value) return;
-    const better = !held || (await request("page/caller", undefined, held).then((own) => allowsMore(caller, own), ({ final }) => final));
+    const better =
+      !held ||
+      (await request("page/caller", undefined, held).then(
+        (own) => allowsMore(caller, own),
+        ({ final }) => final,
+      ));
     if (better && value === token.value) browser?.setItem(KEY, value);
   },
   forget() {
@@ -52,14 +59,18 @@ async function fetched(path, options, bearer = token.value) {
   const headers = { Authorization: `Bearer ${encodeURIComponent(bearer)}`, "Content-Type": "application/json" };
   const response = await fetch(path, { ...options, headers, cache: "no-store" });
   if (response.ok) return response;
-  throw response.headers.get("Content-Type")?.includes("problem+json") ? new Problem(await response.json()) : unreachable();
+  throw response.headers.get("Content-Type")?.includes("problem+json")
+    ? new Problem(await response.json())
+    : unreachable();
 }
 
 // Send a GET request, or POST a JSON string. Throws a `Problem`.
 /** @param {string} path @param {string} [body] @param {string} [bearer] */
 export async function request(path, body, bearer) {
   try {
-    return await (await fetched(path, { method: body ? "POST" : "GET", body, signal: AbortSignal.timeout(TIMEOUT) }, bearer)).json();
+    return await (
+      await fetched(path, { method: body ? "POST" : "GET", body, signal: AbortSignal.timeout(TIMEOUT) }, bearer)
+    ).json();
   } catch (error) {
     throw error instanceof Problem ? error : unreachable();
   }
@@ -89,7 +100,7 @@ export async function* events(path, signal) {
   try {
     const response = await fetched(path, { signal: AbortSignal.any([signal, ended.signal]) });
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-    for (let rest = "", read; !(read = await reader.read()).done; ) {
+    for (let rest = "", read; !(read = await reader.read()).done;) {
       clearTimeout(timer);
       timer = patience();
       const lines = read.value.split("\n");

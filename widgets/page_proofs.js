@@ -10,7 +10,12 @@ export function proofForm(run) {
   const form = make("form", {}, calls, make("button", {}, "Download proof"));
   const failure = make("p", { role: "alert" });
   const command = make("code", {}, "agentbook proof verify FILE --key KEY");
-  const help = make("p", {}, "A proof shows one call and its outcome, and no other call. Anyone with this server's public key can check it offline: ", command);
+  const help = make(
+    "p",
+    {},
+    "A proof shows one call and its outcome, and no other call. Anyone with this server's public key can check it offline: ",
+    command,
+  );
   const root = make("details", { class: "page-panel" }, make("summary", {}, "Proofs"), help, form, failure);
   const attempt = (action) => {
     failure.textContent = "";

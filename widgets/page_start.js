@@ -3,7 +3,8 @@
 import { make, unsent } from "./dom.js";
 import { request } from "./page_client.js";
 
-const random = () => [...crypto.getRandomValues(new Uint8Array(5))].map((byte) => byte.toString(16).padStart(2, "0")).join("");
+const random = () =>
+  [...crypto.getRandomValues(new Uint8Array(5))].map((byte) => byte.toString(16).padStart(2, "0")).join("");
 
 // Truncate between words: a partial secret would not be recognized, and so would not be redacted.
 const titleOf = (text) => text.trim().match(/^.{1,100}(?!\S)/u)?.[0];
@@ -29,8 +30,20 @@ export class StartForm {
     this.option = make("label", { title }, this.conversation, " as a conversation");
     this.form = make("form", { hidden: true }, this.agent, this.input, this.option, make("button", {}, "Start"));
     this.error = make("p", { role: "alert" });
-    this.none = make("p", { hidden: true }, "This server has no agents. Restart it with the file that defines them: ", make("code", {}, "agentbook serve app.py"));
-    this.root = make("section", { class: "page-panel" }, make("h2", {}, "Start a run"), this.form, this.error, this.none);
+    this.none = make(
+      "p",
+      { hidden: true },
+      "This server has no agents. Restart it with the file that defines them: ",
+      make("code", {}, "agentbook serve app.py"),
+    );
+    this.root = make(
+      "section",
+      { class: "page-panel" },
+      make("h2", {}, "Start a run"),
+      this.form,
+      this.error,
+      this.none,
+    );
     this.form.addEventListener("input", () => {
       this.run = undefined;
       unsent().set(StartForm, this.input.value);
@@ -52,7 +65,9 @@ export class StartForm {
   offer(agents) {
     this.agents = agents;
     const chosen = this.agent.value;
-    this.agent.replaceChildren(...Object.keys(agents).map((name) => make("option", { selected: name === chosen }, name)));
+    this.agent.replaceChildren(
+      ...Object.keys(agents).map((name) => make("option", { selected: name === chosen }, name)),
+    );
     this.form.hidden = this.agent.length === 0;
     this.none.hidden = !this.form.hidden;
     this.describe();

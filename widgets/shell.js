@@ -68,7 +68,8 @@ function renderAgain(notebook, key) {
 /** @param {ab.Notebook} notebook */
 function* outputsOf(notebook) {
   for (const { outputs } of notebook.cells) {
-    for (let index = 0; index < (outputs?.length ?? 0); index += 1) yield { outputs, index, data: outputs.get(index).data };
+    for (let index = 0; index < (outputs?.length ?? 0); index += 1)
+      yield { outputs, index, data: outputs.get(index).data };
   }
 }
 
@@ -170,7 +171,9 @@ class Shell {
       queueMicrotask(() => this.lose(`The kernel cannot be reached (${/** @type {Error} */ (error).message}).`));
     }
     const { id, part } = message;
-    return queueMicrotask(() => this.tell({ type: "error", id, part, message: `${this.gone} Run this cell again, then retry.` }));
+    return queueMicrotask(() =>
+      this.tell({ type: "error", id, part, message: `${this.gone} Run this cell again, then retry.` }),
+    );
   }
 
   /** @param {string} why */
@@ -178,7 +181,8 @@ class Shell {
     if (this.gone) return;
     this.gone = why;
     const { root } = this.view;
-    const next = this.view.lose?.(why) ?? "This view is out of date. Rerun this cell and the cells above it to refresh it.";
+    const next =
+      this.view.lose?.(why) ?? "This view is out of date. Rerun this cell and the cells above it to refresh it.";
     const notice = make("div", { class: "ab-kernel-gone", role: "alert" }, make("b", {}, why), ` ${next}`);
     // A nested view leaves the notice to its parent.
     if (!root.parentElement?.closest(".agentbook-run")) root.firstChild.after(notice);
@@ -209,7 +213,9 @@ async function reconnect(model) {
     await inner?._handle_comm_msg?.({ content: { data: {} } });
   } catch {
     // Without `inner`, this front end does not expose its models.
-    inner?.comm?.on_msg(({ content: { data } }) => void (data.method === "custom" && inner.trigger("msg:custom", data.content, [])));
+    inner?.comm?.on_msg(
+      ({ content: { data } }) => void (data.method === "custom" && inner.trigger("msg:custom", data.content, [])),
+    );
   }
 }
 
@@ -239,7 +245,9 @@ function keepSaved(model) {
 
 /** @param {ab.Notebook} notebook @param {string} key */
 function savedCopy(notebook, key) {
-  const marker = new RegExp(`^<div class="agentbook-saved agentbook-of-${key} agentbook-save-(\\d+) agentbook-place-(\\d+)`);
+  const marker = new RegExp(
+    `^<div class="agentbook-saved agentbook-of-${key} agentbook-save-(\\d+) agentbook-place-(\\d+)`,
+  );
   for (const { outputs, index, data } of outputsOf(notebook)) {
     const found = marker.exec(data["text/html"]);
     if (found) return { outputs, index, number: Number(found[1]), place: Number(found[2]) };
@@ -250,22 +258,28 @@ function savedCopy(notebook, key) {
 // Remove the signs of activity, and disable the buttons that need the kernel. Typed text is kept.
 function freeze(root) {
   root.querySelectorAll(".ab-counting, .ab-caret").forEach((node) => node.remove());
-  root.querySelectorAll("button:not([aria-expanded], [role=tab], .ab-copy, .ab-close)").forEach((button) => (button.disabled = true));
+  root
+    .querySelectorAll("button:not([aria-expanded], [role=tab], .ab-copy, .ab-close)")
+    .forEach((button) => (button.disabled = true));
   const say = (node, text) => node.textContent !== text && node.replaceChildren(text);
   // A running run has another tone while its holder is not responding.
   const isRunning = (node) => node.matches(".ab-tone-busy") || node.textContent.startsWith("● running");
-  [...root.querySelectorAll(".ab-state, .ab-tone-busy")].filter(isRunning).forEach((node) => say(node, "○ was running"));
+  [...root.querySelectorAll(".ab-state, .ab-tone-busy")]
+    .filter(isRunning)
+    .forEach((node) => say(node, "○ was running"));
   root.querySelectorAll(".ab-how.ab-running").forEach((node) => say(node, "was running"));
 }
 
 // Make a widget's `render` function. A view has `root` and `close()`, and optionally `lose(why)`, which returns advice.
 /** @type {<M extends ab.Message>(View: ab.ViewClass<M>) => (view: { model: ab.Model<M>, el: HTMLElement, host?: ab.WidgetHost }) => () => void} */
-export const rendering = (View) => ({ model, el, host }) => {
-  // marimo's export has no kernel, and no output beside the widget. The kernel has escaped the copy, like any output.
-  if ("__MARIMO_STATIC__" in window) {
-    el.append(...new DOMParser().parseFromString(model.get("exported"), "text/html").body.childNodes);
-    return () => {};
-  }
-  const shell = new Shell(View, model, el, host);
-  return () => shell.close();
-};
+export const rendering =
+  (View) =>
+  ({ model, el, host }) => {
+    // marimo's export has no kernel, and no output beside the widget. The kernel has escaped the copy, like any output.
+    if ("__MARIMO_STATIC__" in window) {
+      el.append(...new DOMParser().parseFromString(model.get("exported"), "text/html").body.childNodes);
+      return () => {};
+    }
+    const shell = new Shell(View, model, el, host);
+    return () => shell.close();
+  };

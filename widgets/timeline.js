@@ -18,7 +18,13 @@ export class TimelineTab {
     this.table = make("div", { class: "ab-timeline-scroll", tabindex: 0, role: "region", "aria-label": "Calls" });
     this.table.addEventListener("click", (event) => this.openRow(event));
     this.table.addEventListener("keydown", (event) => this.onKey(event));
-    this.variables = make("div", { class: "ab-variables", tabindex: 0, role: "region", "aria-label": "State", hidden: true });
+    this.variables = make("div", {
+      class: "ab-variables",
+      tabindex: 0,
+      role: "region",
+      "aria-label": "State",
+      hidden: true,
+    });
     this.pages = make("select", { "aria-label": "Rows", hidden: true });
     this.pages.addEventListener("change", () => this.turnTo(this.pages.selectedIndex));
     element.append(this.table, this.variables);

@@ -56,7 +56,9 @@ declare namespace ab {
 
   interface Outputs {
     length: number;
-    get(index: number): { data: { "text/html"?: string; "application/vnd.jupyter.widget-view+json"?: { model_id: string } } };
+    get(index: number): {
+      data: { "text/html"?: string; "application/vnd.jupyter.widget-view+json"?: { model_id: string } };
+    };
     set(index: number, output: object): void;
   }
 
@@ -147,7 +149,18 @@ declare namespace ab {
   }
 
   interface Ask {
-    kind: "halt" | "unknown" | "question" | "approval" | "budget" | "limit" | "error" | "mismatch" | "rerun" | "unreadable" | "suspended";
+    kind:
+      | "halt"
+      | "unknown"
+      | "question"
+      | "approval"
+      | "budget"
+      | "limit"
+      | "error"
+      | "mismatch"
+      | "rerun"
+      | "unreadable"
+      | "suspended";
     subject: string;
     title: string;
     detail: string;
@@ -357,8 +370,12 @@ declare namespace ab {
     declarations: Record<string, string>;
   }
 
-  type LaboratoryState = Typed<"state", { actions: string[]; status: string; counter: string; effects: string; goal: string }>;
-  type LaboratoryMessage = Typed<"snapshot", LaboratoryForm> | Typed<"progress", { status: string }> | LaboratoryState | Failure;
+  type LaboratoryState = Typed<
+    "state",
+    { actions: string[]; status: string; counter: string; effects: string; goal: string }
+  >;
+  type LaboratoryMessage =
+    Typed<"snapshot", LaboratoryForm> | Typed<"progress", { status: string }> | LaboratoryState | Failure;
 
   // The gateway's page: agentbook/gateway/page.py.
 

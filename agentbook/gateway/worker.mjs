@@ -9,9 +9,21 @@ const described = (error) => ({ type: error?.name || "Error", message: String(er
 function isLost(error, seen = new Set()) {
   if (!(error instanceof Object) || seen.has(error)) return false;
   seen.add(error);
-  if (/Timeout|Abort|ABORT|TIMEOUT|ETIMEDOUT|ECONNRESET|EPIPE|SOCKET|LENGTH_MISMATCH|PREMATURE_CLOSE/.test([error.name, error.constructor?.name, error.code])) return true;
+  if (
+    /Timeout|Abort|ABORT|TIMEOUT|ETIMEDOUT|ECONNRESET|EPIPE|SOCKET|LENGTH_MISMATCH|PREMATURE_CLOSE/.test([
+      error.name,
+      error.constructor?.name,
+      error.code,
+    ])
+  )
+    return true;
   if (error.killed === true || typeof error.signal === "string") return true; // a child process
-  if ([error.status, error.statusCode, error.response?.status].some((status) => [502, 504, 520, 524, 599].includes(status))) return true;
+  if (
+    [error.status, error.statusCode, error.response?.status].some((status) =>
+      [502, 504, 520, 524, 599].includes(status),
+    )
+  )
+    return true;
   return [error.cause, error.errors].flat().some((inner) => isLost(inner, seen));
 }
 
@@ -21,13 +33,15 @@ export async function work({ url, token, agents }) {
 
   // The whole protocol. 2xx: continue. 4xx: drop the task. Anything else, or no response: retry the request.
   async function send(method, path, value) {
-    const address = new URL(`${url.replace(/\/$/, "")}/tasks/${path}`), body = JSON.stringify(value, wellFormed);
+    const address = new URL(`${url.replace(/\/$/, "")}/tasks/${path}`),
+      body = JSON.stringify(value, wellFormed);
     for (let pause = 25; ; pause = Math.min(2 * pause, 1000)) {
       const [status, text] = await fetch(address, { method, headers, body, signal: AbortSignal.timeout(60_000) })
         .then(async (answer) => [answer.status, await answer.text()])
         .catch((error) => [0, error.cause?.message ?? error.message]);
       if (status >= 200 && status < 300) return text ? JSON.parse(text) : null;
-      if (status >= 400 && status < 500) throw Object.assign(new Refused(text), { status }, await new Response(text).json().catch(() => null));
+      if (status >= 400 && status < 500)
+        throw Object.assign(new Refused(text), { status }, await new Response(text).json().catch(() => null));
       if (pause === 800) console.error(`waiting for ${url}: ${text}`);
       await sleep(pause * (0.5 + Math.random()));
     }
@@ -37,11 +51,12 @@ export async function work({ url, token, agents }) {
   for (;;) {
     const task = await send("POST", "poll?wait=30s", { agents: Object.keys(agents) });
     if (!task) continue;
-    const ask = (method, path, value) => send(method, `${task.id}/${path}`, value), over = new AbortController();
+    const ask = (method, path, value) => send(method, `${task.id}/${path}`, value),
+      over = new AbortController();
     let text = "";
     (async () => {
       // Heartbeats extend the lease and carry the model's text. A rejected one aborts the model and the tools.
-      for (let last = performance.now(); await sleep(50, true, { signal: over.signal }); ) {
+      for (let last = performance.now(); await sleep(50, true, { signal: over.signal });) {
         if (!text && performance.now() - last < task.heartbeat * 1000) continue;
         const piece = [...text].slice(0, 10_000).join("");
         [text, last] = [text.slice(piece.length), performance.now()];
@@ -53,7 +68,9 @@ export async function work({ url, token, agents }) {
         if (error instanceof Refused && ![400, 413, 422].includes(error.status)) throw error;
         return ask("POST", "pause", { error: described(error) }); // a bug in the worker: the run halts until it is fixed
       })
-      .catch(({ status, detail, message }) => console.error(status === 409 && detail ? detail : `dropped run ${task.run}: ${detail ?? message}`));
+      .catch(({ status, detail, message }) =>
+        console.error(status === 409 && detail ? detail : `dropped run ${task.run}: ${detail ?? message}`),
+      );
     over.abort();
   }
 }
@@ -61,7 +78,8 @@ export async function work({ url, token, agents }) {
 // One model response (call 0) and its tool calls. After a crash, this function is replayed from the start.
 async function turn(task, { model, name: modelName, tools = {} }, ask, say, signal) {
   const messages = task.state?.messages ?? [{ role: "user", content: task.input }];
-  const hear = (inputs) => messages.push(...inputs.map(({ content, mode }) => ({ role: "user", content, source: mode })));
+  const hear = (inputs) =>
+    messages.push(...inputs.map(({ content, mode }) => ({ role: "user", content, source: mode })));
   async function join(n, ...modes) {
     for (const mode of modes) hear(await ask("POST", "inputs", { mode, n }));
   }
@@ -74,8 +92,11 @@ async function turn(task, { model, name: modelName, tools = {} }, ask, say, sign
 
   hear(task.inputs);
   await join(0, "steer", ...(messages.at(-1).role === "assistant" ? ["follow_up"] : []));
-  const { output: reply } = await obey(0, await ask("PUT", "calls/0/model", { request: messages, model: modelName }),
-    async () => ({ output: await model({ messages, tools, signal }, say), model: modelName }));
+  const { output: reply } = await obey(
+    0,
+    await ask("PUT", "calls/0/model", { request: messages, model: modelName }),
+    async () => ({ output: await model({ messages, tools, signal }, say), model: modelName }),
+  );
   const { text, tool_calls: calls = [], provider } = reply;
   messages.push({ role: "assistant", text, tool_calls: calls, provider });
 
@@ -89,8 +110,13 @@ async function turn(task, { model, name: modelName, tools = {} }, ask, say, sign
   const unknown = { replay: "safe", run: () => Promise.reject(new Error(`the tools are: ${Object.keys(tools)}`)) };
   const used = calls.map(({ name }) => (Object.hasOwn(tools, name) ? tools[name] : unknown));
   // A key function that returns nothing gives an empty key, which the gateway answers with an error for the model.
-  const wanted = used.map(({ replay, approve, on_unknown, once }, i) =>
-    ({ ...calls[i], replay, approve, on_unknown, once: once && (once(calls[i].input ?? {}) ?? "") }));
+  const wanted = used.map(({ replay, approve, on_unknown, once }, i) => ({
+    ...calls[i],
+    replay,
+    approve,
+    on_unknown,
+    once: once && (once(calls[i].input ?? {}) ?? ""),
+  }));
   async function runTool(i, { key, partial }) {
     const tool = used[i];
     let pieces = partial.length;
@@ -106,7 +132,9 @@ async function turn(task, { model, name: modelName, tools = {} }, ask, say, sign
   let instructions, results;
   do {
     instructions = await ask("PUT", "calls/1/tools", wanted);
-    results = await Promise.all(instructions.map((instruction, i) => obey(1 + i, instruction, () => runTool(i, instruction))));
+    results = await Promise.all(
+      instructions.map((instruction, i) => obey(1 + i, instruction, () => runTool(i, instruction))),
+    );
     if (results.includes(null)) return ask("POST", "pause", { delay: 0 }); // the replay finds the open call, and halts the run
   } while (instructions.some((instruction) => instruction.do === "wait"));
   messages.push(...calls.map(({ id, name }, i) => ({ role: "tool", call_id: id, name, ...results[i] })));

@@ -66,10 +66,9 @@ def drawing(svg: str, label: str, description: str, *, min_width: int = 0) -> st
     return f'<div class="ab-drawing" role="group" aria-label="{escape(label)}" tabindex="0">{image}</div>'
 
 
-@cache
 def css(name: str) -> str:
-    """Return the text of ``widgets/view_{name}.css`` without comments, and with each rule on one line."""
-    return re.sub(r"(?s)/\*.*?\*/|\n +", "", module(f"view_{name}.css"))
+    """Return the minified text of ``widgets/view_{name}.css``."""
+    return module(f"view_{name}.css")
 
 
 def stylesheet(*more: str, of: str | None = None) -> str:
@@ -82,9 +81,9 @@ def stylesheet(*more: str, of: str | None = None) -> str:
     """
     rules = _scoped(("base", *more), of)
     if "timeline" in more:
-        rules += css("timeline_narrow").strip()
+        rules += css("timeline_narrow")
     if "lists" in more:
-        rules += css("narrow").strip()
+        rules += css("narrow")
     return color_rules(f".{SCOPE}", None if of is None else rules) + rules
 
 
@@ -103,7 +102,7 @@ def _rules(sheet: str) -> list[tuple[list[tuple[str, set[str]]], str]]:
     """Return the rules of a sheet: their scoped selectors, each with the classes that it names, and their bodies."""
     return [
         ([(_scoped_selector(selector), set(_CLASS.findall(selector))) for selector in selectors.split(",")], body)
-        for selectors, body in re.findall(r"(.+?)(\{.*\})", css(sheet))
+        for selectors, body in re.findall(r"(.+?)(\{.*?\})", css(sheet))
     ]
 
 

@@ -1,7 +1,7 @@
 """Loads the front-end modules from the wheel, or from beside the package in a checkout.
 
 A widget is sent to the front end as one string, which cannot import modules by path, so its imports are inlined.
-Its type annotations are left out, because saved notebooks store that string.
+Saved notebooks store that string, so it has no type annotations, and a style sheet has no comments or layout.
 """
 
 from __future__ import annotations
@@ -17,18 +17,28 @@ _IMPORT = re.compile(r'^import \{[^}]*\} from "\./([\w-]+\.js)";\n', re.MULTILIN
 _EXPORT = re.compile(r"^export (?!default\b)", re.MULTILINE)
 # A JSDoc comment on lines of its own, or before a cast. Only the type checker reads them.
 _JSDOC = re.compile(r"^ */\*\*(?:(?!\*/).)*\*/\n|/\*\* @type (?:(?!\*/).)*\*/ ", re.MULTILINE | re.DOTALL)
+_CSS_COMMENT = re.compile(r"/\*.*?\*/", re.DOTALL)
+# A quoted string, which is kept, or the spaces around punctuation. A space before a colon is part of a selector.
+_CSS_LAYOUT = re.compile(r'("[^"]*")| ?([{};,>]) ?|([:(]) | (\))')
 
 
 @cache
 def module(name: str) -> str:
-    """Return the source of a module such as ``timeline.js``, preceded by the modules that it imports.
+    """Return the source of a style sheet, or of a module such as ``timeline.js`` after the modules that it imports.
 
     The modules share one scope, so top-level names must be unique and must not be renamed on import.
 
     Raises:
         ConfigError: a module is missing, or the imports are circular.
     """
+    if name.endswith(".css"):
+        return _minified_css(_text(name))
     return "\n".join(_with_imports(name, []).values())
+
+
+def _minified_css(text: str) -> str:
+    one_line = " ".join(_CSS_COMMENT.sub("", text).split())
+    return _CSS_LAYOUT.sub(r"\1\2\3\4", one_line).replace(";}", "}")
 
 
 def _with_imports(name: str, importers: list[str]) -> dict[str, str]:

@@ -12,6 +12,8 @@ for await (const line of createInterface({ input: process.stdin })) {
   if (keep !== undefined) agent.setMessages(agent.messages.slice(0, keep));
   for (const message of add ?? []) agent.addMessage({ id: crypto.randomUUID(), ...message });
   if (say) agent.addMessage({ id: crypto.randomUUID(), role: "user", content: say });
-  const error = await agent.runAgent({ resume, forwardedProps, tools }, { onEvent: ({ event }) => print({ event }) }).then(() => null, String);
+  const error = await agent
+    .runAgent({ resume, forwardedProps, tools }, { onEvent: ({ event }) => print({ event }) })
+    .then(() => null, String);
   print({ error, messages: agent.messages, interrupts: agent.pendingInterrupts });
 }

@@ -37,7 +37,15 @@ const write = (el, text) => {
   return field;
 };
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
-const halt = { kind: "halt", subject: "order-42.agent.1.2", title: "refund may or may not have happened.", detail: "Look.", choices: [], wanted: "", do: "" };
+const halt = {
+  kind: "halt",
+  subject: "order-42.agent.1.2",
+  title: "refund may or may not have happened.",
+  detail: "Look.",
+  choices: [],
+  wanted: "",
+  do: "",
+};
 const entry = (seq, text, more = {}) => {
   const html = `<div><div class="ab-text">${text}</div></div>`;
   return { id: String(seq), parent: null, after: null, kind: "agent", position: null, html, ...more };
@@ -56,17 +64,35 @@ test("the graph is requested only while its tab is open, also by the arrow keys"
   press(button(el, "Chat"), "ArrowLeft");
   button(el, "Chat").click();
   button(el, "Graph").click();
-  assert.deepEqual(model.sent.slice(1).map(({ part, type }) => `${part} ${type}`), ["graph snapshot", "graph hide", "graph snapshot"]);
+  assert.deepEqual(
+    model.sent.slice(1).map(({ part, type }) => `${part} ${type}`),
+    ["graph snapshot", "graph hide", "graph snapshot"],
+  );
   assert.equal(el.querySelector(".ab-tab:not([hidden])").getAttribute("aria-label"), "Graph");
 });
 
 test("what a model, a tool or a person wrote is text", () => {
   const asks = [{ ...halt, title: HOSTILE, detail: HOSTILE }];
-  const queue = [{ id: "r", mode: "steer", text: HOSTILE, state: "queued", sign: "⋯", delivery: HOSTILE, by: HOSTILE, open: true, unread: true }];
+  const queue = [
+    {
+      id: "r",
+      mode: "steer",
+      text: HOSTILE,
+      state: "queued",
+      sign: "⋯",
+      delivery: HOSTILE,
+      by: HOSTILE,
+      open: true,
+      unread: true,
+    },
+  ];
   const entries = [entry(1, `${HOSTILE}<a href="javascript:go()" onclick="go()">a</a>`)];
   const { model, el } = open({ asks, queue, entries, box: { mode: "steer", hint: HOSTILE } });
   model.tell({ type: "draft", draft: { id: "agent", text: HOSTILE }, at: 0 });
-  model.tell({ type: "frame", frame: { title: HOSTILE, state: HOSTILE, lead: HOSTILE, news: HOSTILE, summary: HOSTILE } });
+  model.tell({
+    type: "frame",
+    frame: { title: HOSTILE, state: HOSTILE, lead: HOSTILE, news: HOSTILE, summary: HOSTILE },
+  });
   assert.equal(el.querySelectorAll("[src], [onerror], [href], [onclick]").length, 0);
   assert.equal(dom.window.hacked, undefined);
   assert.ok(el.textContent.includes(HOSTILE));
@@ -80,14 +106,19 @@ test("an entry replaces the one of its id, and stands after the one that it name
 });
 
 test("rows move into a counted line, which opens only if the reader has opened one of them", () => {
-  const html = '<div><details class="ab-counted"><summary>2 calls</summary><div class="ab-inside"></div></details></div>';
+  const html =
+    '<div><details class="ab-counted"><summary>2 calls</summary><div class="ab-inside"></div></details></div>';
   for (const isReading of [false, true]) {
     const { model, el } = open({ entries: inOrder(row(2, "a"), row(3, "b")) });
     el.querySelector(".ab-opens").open = isReading;
     model.tell({ type: "entry", entry: entry(1, "", { kind: "stretch", html }) });
-    for (const each of inOrder(row(2, "a"), row(3, "b"))) model.tell({ type: "entry", entry: { ...each, parent: "1" } });
+    for (const each of inOrder(row(2, "a"), row(3, "b")))
+      model.tell({ type: "entry", entry: { ...each, parent: "1" } });
     model.tell({ type: "entry", entry: entry(1, "", { kind: "stretch", html: html.replace("2 calls", "two calls") }) });
-    assert.deepEqual([...el.querySelectorAll(".ab-inside summary")].map((one) => one.textContent), ["a", "b"]);
+    assert.deepEqual(
+      [...el.querySelectorAll(".ab-inside summary")].map((one) => one.textContent),
+      ["a", "b"],
+    );
     assert.equal(el.querySelector(".ab-counted").open, isReading);
   }
 });
@@ -96,15 +127,26 @@ test("a request has one main action, and More shows the others and the message b
   const asks = [{ ...halt, kind: "error" }];
   const { model, el } = open({ asks, box: { mode: "steer", hint: "", only_if_typed: true } });
   model.tell({ type: "frame", frame: { ...read("chat").chat.frame, stop: true } });
-  const offered = () => [...el.querySelectorAll(".ab-ask button, .ab-box button")].filter((one) => !one.closest("[hidden]")).map((one) => one.textContent);
+  const offered = () =>
+    [...el.querySelectorAll(".ab-ask button, .ab-box button")]
+      .filter((one) => !one.closest("[hidden]"))
+      .map((one) => one.textContent);
   assert.deepEqual(offered(), ["Resume with the current code", "More"]);
   button(el, "More").click();
   assert.deepEqual(offered(), ["Resume with the current code", "More", "Retry the turn", "Steer", "Follow up", "Stop"]);
 });
 
-const RULINGS = [["Resume", "resume"], ["Same call", "renamed"], ["New call", "added"]];
+const RULINGS = [
+  ["Resume", "resume"],
+  ["Same call", "renamed"],
+  ["New call", "added"],
+];
 for (const [ask, shown, further] of [
-  [{ kind: "approval", pretend: true, runs_code: true }, ["Approve", "Deny…"], ["Allow for the rest of this run", "Pretend it returned…"]],
+  [
+    { kind: "approval", pretend: true, runs_code: true },
+    ["Approve", "Deny…"],
+    ["Allow for the rest of this run", "Pretend it returned…"],
+  ],
   [{ kind: "approval", pretend: true, held: [] }, ["Pretend it returned…", "Run it for real…"], ["Deny…", "Stop here"]],
   [{ kind: "approval", held: [] }, ["Run it for real…", "Deny…"], ["Stop here"]],
   [{ kind: "halt" }, ["It happened…", "It did not happen: run it"], ["It failed…"]],
@@ -134,13 +176,26 @@ test("a panel loads when its call opens, and keeps only harmless markup", async 
   const { model, el } = open({ entries: inOrder(row(2, "ran"), row(3, "ran")) });
   el.querySelector(".ab-opens").open = true;
   await toggled(el);
-  assert.deepEqual(model.sent.filter(({ type }) => type === "panel").map(({ position }) => position), ["1.2"]);
+  assert.deepEqual(
+    model.sent.filter(({ type }) => type === "panel").map(({ position }) => position),
+    ["1.2"],
+  );
   const png = "data:image/png;base64,AAAA";
   const html = `${HOSTILE}<img src="data:image/svg+xml;base64,AAAA"><svg onload="go()"></svg><img src="${png}" onload="go()">`;
-  model.tell({ type: "panel", id: model.last("panel").id, tabs: [["result", "Result", html], ["printed", "Printed", "<pre>hi</pre>"]] });
+  model.tell({
+    type: "panel",
+    id: model.last("panel").id,
+    tabs: [
+      ["result", "Result", html],
+      ["printed", "Printed", "<pre>hi</pre>"],
+    ],
+  });
   assert.equal(el.querySelector(".ab-pane").innerHTML, `<img><img><svg></svg><img src="${png}">`);
   press(el.querySelector(".ab-panel [role=tab]"), "ArrowRight");
-  assert.equal(el.querySelector(".ab-panel [aria-selected=true]").textContent + el.querySelector(".ab-pane").textContent, "Printedhi");
+  assert.equal(
+    el.querySelector(".ab-panel [aria-selected=true]").textContent + el.querySelector(".ab-pane").textContent,
+    "Printedhi",
+  );
 });
 
 test("text that comes is put together, said twice does no harm, and a gap is shown", () => {
@@ -180,7 +235,10 @@ test("what every view was told before a view opens is shown in it, with no quest
   model.tell({ type: "error", id: "of another view", message: "no" });
   const el = document.createElement("div");
   chat.render({ model, el });
-  assert.deepEqual([...el.querySelectorAll(".ab-text")].map((one) => one.textContent), ["one", "two"]);
+  assert.deepEqual(
+    [...el.querySelectorAll(".ab-text")].map((one) => one.textContent),
+    ["one", "two"],
+  );
   assert.equal(model.last("snapshot"), undefined);
   forget();
   chat.render({ model, el });
@@ -251,16 +309,35 @@ test("shift enter and a word that is being composed send nothing", () => {
 });
 
 test("a question has a field of its own, and no box beside it", () => {
-  const asks = [{ kind: "question", subject: "q", title: "Which one?", detail: "", choices: [], wanted: "string", do: "" }];
+  const asks = [
+    { kind: "question", subject: "q", title: "Which one?", detail: "", choices: [], wanted: "string", do: "" },
+  ];
   const { model, el } = open({ asks, box: { mode: "steer", hint: "Tell it", only_if_typed: true } });
   assert.equal(el.querySelector(".ab-box").hidden, true);
   press(Object.assign(el.querySelector(".ab-ask input"), { value: "the second" }), "Enter");
-  assert.deepEqual((({ type, subject, text }) => [type, subject, text])(model.last("answer")), ["answer", "q", "the second"]);
+  assert.deepEqual((({ type, subject, text }) => [type, subject, text])(model.last("answer")), [
+    "answer",
+    "q",
+    "the second",
+  ]);
   assert.equal(button(el, "Answer").className, "ab-primary");
 });
 
 test("a question with few answers has a button for each", () => {
-  const asks = [{ kind: "question", subject: "q", title: "Sure?", detail: "", choices: [["yes", "true"], ["no", "false"]], wanted: "", do: "" }];
+  const asks = [
+    {
+      kind: "question",
+      subject: "q",
+      title: "Sure?",
+      detail: "",
+      choices: [
+        ["yes", "true"],
+        ["no", "false"],
+      ],
+      wanted: "",
+      do: "",
+    },
+  ];
   const { model, el } = open({ asks });
   button(el, "no").click();
   assert.deepEqual([model.last("answer").subject, model.last("answer").value], ["q", "false"]);
@@ -286,7 +363,19 @@ test("an unknown outcome is settled in two steps: what happened, then the record
 });
 
 test("a fork's held call is shown as text, and runs for real only after a second decision", () => {
-  const { model, el } = open({ asks: [{ ...halt, kind: "approval", pretend: true, held: [[HOSTILE, "ins"], ["x", "img"]] }] });
+  const { model, el } = open({
+    asks: [
+      {
+        ...halt,
+        kind: "approval",
+        pretend: true,
+        held: [
+          [HOSTILE, "ins"],
+          ["x", "img"],
+        ],
+      },
+    ],
+  });
   assert.deepEqual([el.querySelector(".ab-held ins").textContent, el.querySelector("img")], [HOSTILE, null]);
   assert.equal(el.querySelector(".ab-ask .ab-primary").textContent, "Pretend it returned…");
   button(el, "Run it for real…").click();
@@ -296,7 +385,11 @@ test("a fork's held call is shown as text, and runs for real only after a second
 
 test("an approval's form sends only the changed arguments, as JSON", () => {
   const field = (name, text, more) => ({ name, label: name, text, choices: [], ...more });
-  const fields = [field("to", "ada"), field("body", "a\r\nb"), field("urgent", "false", { is_json: true, choices: ["true", "false"] })];
+  const fields = [
+    field("to", "ada"),
+    field("body", "a\r\nb"),
+    field("urgent", "false", { is_json: true, choices: ["true", "false"] }),
+  ];
   const { model, el } = open({ asks: [{ ...halt, kind: "approval", fields }] });
   button(el, "Edit arguments…").click();
   el.querySelector(".ab-ask textarea").value = "12";
@@ -350,7 +443,11 @@ for (const [ask, label, type] of [
   [approval("a"), "Approve", "approve"],
   [{ ...halt, kind: "question", choices: [["yes", "true"]] }, "yes", "answer"],
   [{ ...halt, kind: "error" }, "Resume with the current code", "resume"],
-  [{ ...halt, kind: "error", choices: [["Continue without this message", "stop"]] }, "Continue without this message", "stop"],
+  [
+    { ...halt, kind: "error", choices: [["Continue without this message", "stop"]] },
+    "Continue without this message",
+    "stop",
+  ],
 ]) {
   test(`a card that has just appeared takes no click, and none takes a double click: ${type}`, () => {
     const wait = timers();
@@ -375,7 +472,10 @@ test("a card that moves up takes no click, and one that stays does", async () =>
   model.tell({ type: "asks", asks: [above, below] });
   await pause(0);
   for (const each of cards()) click(each.firstChild);
-  assert.deepEqual(model.sent.filter(({ type }) => type === "approve").map(({ subject }) => subject), ["above"]);
+  assert.deepEqual(
+    model.sent.filter(({ type }) => type === "approve").map(({ subject }) => subject),
+    ["above"],
+  );
   wait();
   click(cards()[1].firstChild);
   assert.equal(model.last("approve").subject, "below");
@@ -384,7 +484,8 @@ test("a card that moves up takes no click, and one that stays does", async () =>
 test("a button that comes under a resting pointer takes no click", () => {
   const wait = timers();
   const { model, el } = open({ asks: [approval("a")] });
-  const point = (node, type) => node.dispatchEvent(new dom.window.MouseEvent(type, { bubbles: true, clientX: 5, clientY: 9 }));
+  const point = (node, type) =>
+    node.dispatchEvent(new dom.window.MouseEvent(type, { bubbles: true, clientX: 5, clientY: 9 }));
   wait();
   point(document.body, "pointermove");
   point(button(el, "Approve"), "pointerover");
@@ -411,7 +512,9 @@ test("a second click or a repeated key does not confirm the form that the first 
 });
 
 test("a budget that is used up is raised to what somebody writes", () => {
-  const { model, el } = open({ asks: [{ ...halt, kind: "budget", subject: "max_cost", title: "clerk has spent what it may." }] });
+  const { model, el } = open({
+    asks: [{ ...halt, kind: "budget", subject: "max_cost", title: "clerk has spent what it may." }],
+  });
   button(el, "Raise the limit…").click();
   el.querySelector(".ab-ask input").value = "2.5";
   button(el, "Raise and resume").click();
@@ -431,12 +534,31 @@ test("a card in which somebody writes stays when another one comes", () => {
 
 test("a message that nobody has read can be withdrawn", () => {
   const queue = [
-    { id: "a", mode: "steer", text: "be brief", state: "done", sign: "✓", delivery: "read by the model of turn 2, position 0" },
-    { id: "b", mode: "follow_up", text: "and email me", state: "queued", sign: "⋯", delivery: "waiting", open: true, unread: true },
+    {
+      id: "a",
+      mode: "steer",
+      text: "be brief",
+      state: "done",
+      sign: "✓",
+      delivery: "read by the model of turn 2, position 0",
+    },
+    {
+      id: "b",
+      mode: "follow_up",
+      text: "and email me",
+      state: "queued",
+      sign: "⋯",
+      delivery: "waiting",
+      open: true,
+      unread: true,
+    },
   ];
   const { model, el } = open({ queue });
   const cards = [...el.querySelectorAll(".ab-said")];
-  assert.deepEqual(cards.map((one) => one.textContent), ["you:and email mefollow-up, waiting Withdraw"]);
+  assert.deepEqual(
+    cards.map((one) => one.textContent),
+    ["you:and email mefollow-up, waiting Withdraw"],
+  );
   cards[0].querySelector("button").click();
   assert.equal(model.last("withdraw").request, "b");
   model.tell({ type: "error", id: model.last("withdraw").id, message: "UsageError: too late" });
@@ -445,7 +567,10 @@ test("a message that nobody has read can be withdrawn", () => {
 
 test("a later card of a try names the messages that were left out, even if it has no other notice", () => {
   const { model, el } = open();
-  const frame = { ...read("chat").chat.frame, tries: { number: 2, count: 2, compare: "Compare with try 1", is_start: false } };
+  const frame = {
+    ...read("chat").chat.frame,
+    tries: { number: 2, count: 2, compare: "Compare with try 1", is_start: false },
+  };
   model.tell({ type: "frame", frame });
   assert.equal(el.querySelector(".ab-news").hidden, true);
   model.tell({ type: "frame", frame: { ...frame, left_out: HOSTILE } });
@@ -486,7 +611,11 @@ test("no key typed here reaches the notebook", () => {
   const { el } = open({ asks: [halt] });
   const reached = [];
   document.body.addEventListener("keydown", (event) => reached.push(event.key));
-  for (const target of [el.querySelector("textarea"), el.querySelector(".ab-ask button"), el.querySelector(".ab-log")]) {
+  for (const target of [
+    el.querySelector("textarea"),
+    el.querySelector(".ab-ask button"),
+    el.querySelector(".ab-log"),
+  ]) {
     for (const key of ["a", "b", "m", "d", "d", "x", "0", "Enter", "Escape"]) press(target, key);
     press(target, "Enter", { ctrlKey: true });
   }
@@ -506,8 +635,16 @@ test("earlier messages are fetched when the reader asks", () => {
   assert.deepEqual(texts(el), ["eight"]);
   more.click();
   assert.equal(model.last("earlier").before, "8");
-  model.tell({ type: "earlier", id: model.last("earlier").id, entries: inOrder(entry(3, "three"), entry(5, "five")), hidden: 0 });
-  assert.deepEqual([...el.querySelectorAll(".ab-text")].map((one) => one.textContent), ["three", "five", "eight"]);
+  model.tell({
+    type: "earlier",
+    id: model.last("earlier").id,
+    entries: inOrder(entry(3, "three"), entry(5, "five")),
+    hidden: 0,
+  });
+  assert.deepEqual(
+    [...el.querySelectorAll(".ab-text")].map((one) => one.textContent),
+    ["three", "five", "eight"],
+  );
   assert.equal(more.hidden, true);
 });
 
@@ -521,7 +658,9 @@ test("two views of one widget do not take each other's answers", () => {
 });
 
 test("every control has a name", () => {
-  const queue = [{ id: "b", mode: "steer", text: "x", state: "queued", sign: "⋯", delivery: "waiting", open: true, unread: true }];
+  const queue = [
+    { id: "b", mode: "steer", text: "x", state: "queued", sign: "⋯", delivery: "waiting", open: true, unread: true },
+  ];
   const { el } = open({ asks: [halt], queue });
   for (const control of el.querySelectorAll("button, textarea, input")) {
     assert.ok(control.getAttribute("aria-label") || control.textContent, control.outerHTML);
@@ -541,7 +680,10 @@ test("what was sent to a kernel that is gone is in the next card of the run, as 
   const { model, el, close } = open();
   press(write(el, "be brief"), "Enter");
   model.others.get("comm_live_update")();
-  assert.equal(el.querySelector(".ab-box .ab-wrong").textContent, "✗ The kernel was restarted. Run this cell again, then retry.");
+  assert.equal(
+    el.querySelector(".ab-box .ab-wrong").textContent,
+    "✗ The kernel was restarted. Run this cell again, then retry.",
+  );
   close();
   const next = open();
   press(next.el.querySelector("textarea"), "Enter");
@@ -558,7 +700,9 @@ test("where no front end tells, a kernel's silence is said while its run is at w
 });
 
 test("a run whose holder was not responding is not shown as running after the kernel is lost", () => {
-  const { model, el, close } = open({ frame: { title: "payer", state: "running · kernel 7 is not responding", tone: "you" } });
+  const { model, el, close } = open({
+    frame: { title: "payer", state: "running · kernel 7 is not responding", tone: "you" },
+  });
   model.others.get("comm_live_update")();
   const shown = el.querySelector(".ab-state").textContent;
   close();

@@ -20,10 +20,28 @@ afterEach(() => {
 
 const settled = () => new Promise((resolve) => setTimeout(resolve, 0));
 const line = (run, more = {}) => ({
-  run, name: run, agent: "billing", status: "running", status_label: "● running", created: new Date().toISOString(),
-  turns: 1, detail: "", asked: "", asks: [], ...more,
+  run,
+  name: run,
+  agent: "billing",
+  status: "running",
+  status_label: "● running",
+  created: new Date().toISOString(),
+  turns: 1,
+  detail: "",
+  asked: "",
+  asks: [],
+  ...more,
 });
-const runs = (lines, more = {}) => ({ type: "runs", lines, order: lines.map((one) => one.run), more: 0, halts: [], headline: "1 running", alarm: "", ...more });
+const runs = (lines, more = {}) => ({
+  type: "runs",
+  lines,
+  order: lines.map((one) => one.run),
+  more: 0,
+  halts: [],
+  headline: "1 running",
+  alarm: "",
+  ...more,
+});
 
 async function open(lines, more = {}, model = new Model()) {
   const el = document.createElement("div");
@@ -47,7 +65,12 @@ test("a change makes that line anew and no other, and keeps the focus", async ()
   const { model, el } = await open([line("a"), line("b")]);
   const [first, second] = el.querySelectorAll(".ab-line");
   second.querySelector("button").focus();
-  model.tell(runs([line("b", { status: "completed", status_label: "✓ completed" })], { order: ["a", "b"], headline: "1 completed" }));
+  model.tell(
+    runs([line("b", { status: "completed", status_label: "✓ completed" })], {
+      order: ["a", "b"],
+      headline: "1 completed",
+    }),
+  );
   await drawn();
   assert.equal(el.querySelectorAll(".ab-line")[0], first);
   assert.match(el.querySelectorAll(".ab-line")[1].textContent, /✓ completed/);
@@ -74,7 +97,7 @@ test("choosing a run opens its card below its line and again shuts it", async ()
   assert.match(el.querySelector(".ab-below:not([hidden])").textContent, /Loading/);
   model.tell({ type: "opened", id: request.id, model: "m1" });
   await settled();
-  const below = el.querySelector('.ab-line').nextSibling;
+  const below = el.querySelector(".ab-line").nextSibling;
   assert.equal(below.textContent, "timeline of m1");
   assert.equal(el.querySelector('[title="a"]').getAttribute("aria-expanded"), "true");
   // It stays while its line changes.
@@ -118,7 +141,10 @@ test("an error is said where it belongs", async () => {
 
 test("what people and models chose reaches the page as text only", async () => {
   const attack = '<img src=x onerror="alert(1)"><script>1</script>';
-  const { el } = await open([line(attack, { agent: attack, title: attack, detail: attack, asked: attack, answer: attack })], { headline: attack });
+  const { el } = await open(
+    [line(attack, { agent: attack, title: attack, detail: attack, asked: attack, answer: attack })],
+    { headline: attack },
+  );
   assert.equal(el.querySelectorAll("img, script").length, 0);
   assert.equal(shown(el)[0], attack);
 });
@@ -150,7 +176,13 @@ test("an answer goes to its run, and what was typed outlives a change and a refu
 });
 
 test("a run's requests say how long the oldest has waited", async () => {
-  const ask = (minutes) => ({ kind: "question", subject: `q${minutes}`, title: "?", choices: [], since: new Date(Date.now() - minutes * 60_000).toISOString() });
+  const ask = (minutes) => ({
+    kind: "question",
+    subject: `q${minutes}`,
+    title: "?",
+    choices: [],
+    since: new Date(Date.now() - minutes * 60_000).toISOString(),
+  });
   const { el } = await open([line("a", { asks: [ask(2), ask(7)] })]);
   assert.match(el.querySelector(".ab-waited").textContent, /7 min/);
 });

@@ -50,6 +50,9 @@ test("the input box of a withdrawn prompt closes while its cell runs, and the ne
   cell.insertAdjacentHTML("beforeend", box);
   closeStalePrompts({}, cell);
 
-  assert.deepEqual([...cell.querySelectorAll(".jp-Stdin")].map(({ hidden }) => hidden), [true, false]);
+  assert.deepEqual(
+    [...cell.querySelectorAll(".jp-Stdin")].map(({ hidden }) => hidden),
+    [true, false],
+  );
   dom.window.close();
 });

@@ -14,7 +14,11 @@ function mount() {
   newPage();
   const sent = [];
   const opened = [];
-  const host = { slider: new Slider(), send: (message) => sent.push(message), openCall: (position) => opened.push(position) };
+  const host = {
+    slider: new Slider(),
+    send: (message) => sent.push(message),
+    openCall: (position) => opened.push(position),
+  };
   const tab = new TimelineTab(host, document.body);
   tab.show();
   const reply = (fields) => {
@@ -36,7 +40,10 @@ test("while a request is in flight, only the latest position of the slider is ke
   [8, 7, 6, 5].forEach(slide);
   reply();
   reply();
-  assert.deepEqual(sent.slice(1).map(({ record }) => record), [8, 5]);
+  assert.deepEqual(
+    sent.slice(1).map(({ record }) => record),
+    [8, 5],
+  );
   assert.equal(shown(), "5");
 });
 
@@ -67,7 +74,10 @@ test("playing visits each record and ends in the present", () => {
     fire();
     reply();
   }
-  assert.deepEqual(sent.slice(1).map(({ record }) => record), [1, 2, 3, 4, 5, 6, 7, 8, 9, undefined]);
+  assert.deepEqual(
+    sent.slice(1).map(({ record }) => record),
+    [1, 2, 3, 4, 5, 6, 7, 8, 9, undefined],
+  );
   assert.equal(tab.slider.player.getAttribute("aria-label"), "Play");
 });
 

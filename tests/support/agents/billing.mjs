@@ -3,7 +3,11 @@ import { appendFileSync } from "node:fs";
 import { work } from "../../../agentbook/gateway/worker.mjs";
 
 const { GATEWAY, TOKEN, LEDGER, BULK = 0 } = process.env;
-const CALLS = [["search", { customer: "ada" }], ["refund", { order: 42 }], ["notify", { text: "done" }]];
+const CALLS = [
+  ["search", { customer: "ada" }],
+  ["refund", { order: 42 }],
+  ["notify", { text: "done" }],
+];
 
 const note = (kind, name, key) => appendFileSync(LEDGER, `${JSON.stringify({ kind, name, key, pid: process.pid })}\n`);
 
@@ -14,7 +18,9 @@ async function model({ messages }) {
     const [name, input] = CALLS[replies];
     return { tool_calls: [{ id: `call-${replies}`, name, input }] };
   }
-  return { text: messages.some((each) => each.interrupted) ? "the refund may have happened; told" : "refunded and told" };
+  return {
+    text: messages.some((each) => each.interrupted) ? "the refund may have happened; told" : "refunded and told",
+  };
 }
 
 const tool = (name, replay, output) => ({
@@ -27,6 +33,10 @@ const tool = (name, replay, output) => ({
   },
 });
 
-const tools = { ...tool("search", "safe", "42"), ...tool("refund", "unsafe", "refunded"), ...tool("notify", "safe", "sent") };
+const tools = {
+  ...tool("search", "safe", "42"),
+  ...tool("refund", "unsafe", "refunded"),
+  ...tool("notify", "safe", "sent"),
+};
 process.stdin.on("end", () => process.exit()).resume(); // it does not outlive its test
 await work({ url: GATEWAY, token: TOKEN, agents: { billing: { model, tools } } });

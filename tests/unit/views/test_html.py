@@ -78,6 +78,6 @@ def test_a_static_view_carries_the_style_it_uses_and_no_other() -> None:
 def test_the_stylesheet_of_one_view_does_not_restyle_another():
     """All views on a page share one scope, so only the shared sheets may style a class that another sheet uses."""
     sheets = {name: css(name) for name in ("chat", "comparison", "graph", "lists", "timeline")}
-    owners = {found: name for name, rules in sheets.items() for found in re.findall(r"(?m)^\.(ab-[\w-]+)\{", rules)}
+    owners = {found: name for name, rules in sheets.items() for found in re.findall(r"(?:^|\})\.(ab-[\w-]+)\{", rules)}
     used = {(found, name) for name, rules in sheets.items() for found in re.findall(r"ab-[\w-]+", rules)}
     assert {(found, name) for found, name in used if owners.get(found, name) != name} == set()
