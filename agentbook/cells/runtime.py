@@ -132,7 +132,7 @@ class _CellRunner(StepRunner):
 
 class _CellSteps(Steps):
     async def settle_overrides(self) -> None:
-        await self.writer.decide_pending()  # `_limit_overrides` of the previous block may still be writing
+        await self.writer.flush()  # `_limit_overrides` of the previous block may still be writing
 
     async def _leave(self, call: StepCall, running: InFlightStep) -> None:
         """Let a step continue when its caller is cancelled, as by the stop button, unless it runs in the caller."""

@@ -56,7 +56,7 @@ async def _report_skipped(journal: TurnJournal) -> None:
             for record in prevented:
                 await _append_after_cancellation(writer, record)
     elif writer.ended_by is None:
-        await writer.decide_pending()
+        await writer.flush()
     await _add_to_snapshot(writer.connection, root_of(run), skipped)
 
 

@@ -25,7 +25,7 @@ def original_stop(journal: TurnJournal) -> CopiedStop | None:
 async def record_stop(turn: Turn, stop: StopRequest | None = None) -> Stopped:
     """Record the stop, once per turn, unless the turn has ended. Return the record."""
     writer = turn.writers()[0]
-    await writer.decide_pending()
+    await writer.flush()
     record = writer.fold.facts.stopped
     if record is not None and record.iteration == turn.iteration:
         return record

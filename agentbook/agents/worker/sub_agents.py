@@ -116,7 +116,7 @@ class SubAgentTurn(Turn):
         elif self.claim.journal is not None:
             # This turn's own cancellation must not reach the parent, which would take it for its own.
             with suppress(Paused, Committed, CancelSignal):
-                await self.claim.writer.decide_pending()
+                await self.claim.writer.flush()
                 if self.claim.writer.fold.closed_by is None:
                     await super().close_interrupted_calls()
 

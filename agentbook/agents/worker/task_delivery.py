@@ -114,6 +114,10 @@ class TaskDelivery:
         return [] if self._turn is None else self._turn.writers()
 
     async def execute(self, heartbeat: float, *, handed: bool = False) -> Settlement:
+        """Execute the task with a heartbeat every `heartbeat` seconds, and settle its message.
+
+        `handed` is True if another worker has passed the task to this one.
+        """
         be_patient()
         try:
             settlement = await self._outcome(heartbeat, handed)
@@ -124,6 +128,7 @@ class TaskDelivery:
         return await self._settle(settlement)
 
     async def _settle(self, settlement: Settlement) -> Settlement:
+        """Answer the server, and return that answer. A remote delivery may choose another one."""
         await self._message.settle(settlement)
         return settlement
 
@@ -138,6 +143,7 @@ class TaskDelivery:
             self._interrupt(CancelSignal(f"Run {self.run} was cancelled or has ended."))
 
     async def supersede(self, later: Superseded) -> None:
+        """Act on a notice that the run has moved on: to a later turn or attempt, to a rollback or to a stop."""
         if later.rolling_back and self._signal is not None:
             return
         if (later.iteration, later.attempt) > (self.dispatch.iteration, self.dispatch.attempt):
@@ -380,6 +386,7 @@ class TaskDelivery:
             raise
 
     async def _cancelled_itself(self, turn: Turn, error: asyncio.CancelledError) -> None:
+        """Treat a cancellation that the worker has not caused like any other exception of the user's code."""
         task = asyncio.current_task()
         while task is not None and task.cancelling():
             task.uncancel()

@@ -92,7 +92,7 @@ async def _time_over(turn: Turn, watch: Stopwatch) -> tuple[RunSnapshot, str] | 
                 await asyncio.sleep(_POLL_INTERVAL)
             return run, name
         for writer in turn.writers():
-            await writer.settled()  # the time lost to a slow append is known only once the append finishes
+            await writer.wait_for_append()  # the time lost to a slow append is known only once the append finishes
         current = await storage.load(connection, turn.run)
         passed = True
         if current is None or current.snapshot.ended:
@@ -144,11 +144,11 @@ async def grace_period(writers: Sequence[Writer], seconds: float) -> AsyncGenera
     """Block new calls, and wait up to `seconds` for unsafe calls in flight. `writers[0]` must be the turn's own."""
     with writers[0].closing():
         for writer in writers:
-            await writer.settled()
+            await writer.wait_for_append()
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 for writer in writers:
-                    await writer.unsafe_calls_ended()
+                    await writer.wait_for_unsafe_calls()
         yield
 
 

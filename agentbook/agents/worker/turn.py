@@ -315,6 +315,7 @@ class Turn:
         return codec.decode(self.state.serialized)
 
     async def run_code(self, handler: Callable[[Turn], Awaitable[None]]) -> None:
+        """Start the handler, unless its code has been resumed, and wait until it ends or is suspended."""
         if not self.code.started:
             self.code.start(handler(self))
         # If the run is taken away, a workflow's steps are cancelled, and `_ends_code` decides about its own code.
@@ -574,6 +575,7 @@ class Turn:
             await self.events.end(await journal.pause("parked", cause=cause, error=error, without=without))
 
     async def abort(self, error: ErrorInfo | None = None) -> None:
+        """End the run after its rollback. The reason for the rollback takes precedence over `error`."""
         error = self.task.undoing or error
         journal = await self._journal_if_used()
         if journal is None:
@@ -594,6 +596,7 @@ class Turn:
         return ended
 
     async def _idle(self, *, ends: bool = True, then: str = "") -> None:
+        """Check that the code may end its turn now, and let its steps finish, as `WorkflowRuntime.idle` describes."""
         if self.task.undoing is not None:
             raise RollingBack(f"Run {self.run} is rolling back, so its turn cannot complete, continue or pause.")
         if self.workflow is not None:
@@ -634,3 +637,4 @@ def _tool_context(claim: TurnClaim, services: RunServices, key: str, name: str, 
 
 
 _NO_RUN = RunSnapshot(run="", what="handler", type="", input=None, created="", step=StepSnapshot())
+"""Replaces the snapshot of a suspended turn, to save memory."""

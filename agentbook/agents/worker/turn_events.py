@@ -11,6 +11,7 @@ from agentbook.base import tracing
 from agentbook.base.errors import HaltSignal, PayloadTooLarge
 from agentbook.base.failpoints import failpoint
 from agentbook.durable.calls.positional.claiming import JournalRequest
+from agentbook.durable.journal.fold_cache import store_memo
 from agentbook.durable.journal.records import Commit, Pause, decode
 from agentbook.durable.journal.redaction_notices import announce, redactions_of
 from agentbook.durable.runs import storage
@@ -57,7 +58,7 @@ class TurnEvents:
         """
         journal = self._claim.journal
         if not self.ended and journal is not None:
-            await journal.writer.decide_pending()
+            await journal.writer.flush()
             last = journal.writer.fold.closed_by
             if last is not None:
                 await self.end(last)
@@ -78,7 +79,7 @@ class TurnEvents:
         if not isinstance(record, Commit) or record.action in ("continue", "fail"):
             # Only an unfinished run's journal is opened again.
             self._claim.keep_fold()
-            await journal.writer.remember()
+            await store_memo(journal.writer)
 
     async def end_without_journal(self, request: JournalRequest, kind: StepEventType, **fields: object) -> None:
         place = request.place

@@ -1,8 +1,14 @@
 """The life of a step or a tool call. Start reading at `DurableCall.perform`.
 
 A step is identified by its name and arguments (`StepMatcher.match`), and a tool call by its position in the turn
-(`ToolRunner.identify`). From there both take the path in this module, which decides what happens in which order.
-`DurableStep` and `DurableToolCall` supply the records of their kind.
+(`ToolRunner.identify`). `Steps.run` and `ToolRunner.run` then ask two questions, in this order:
+
+1. Does the journal have the call's outcome? A finished call has happened, whatever a rule would say about it today.
+2. Does the gate admit the call? A call that it holds back has no intent yet, so a crash during that wait cannot make
+   its outcome unknown.
+
+An admitted call of either kind takes the path in this module, which decides what happens in which order. `DurableStep`
+and `DurableToolCall` supply the records of their kind.
 
 A call writes an *intent* before its function runs, and an *outcome* afterwards. The effect lies in another system, so
 it cannot be written in one step with either record. A successor therefore finds one of three states:
@@ -24,7 +30,7 @@ from __future__ import annotations
 
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Generic, NamedTuple, TypeVar
@@ -38,7 +44,6 @@ from agentbook.durable.calls.gate import Reread, Use
 from agentbook.durable.calls.holds import Hold
 from agentbook.durable.journal import trust
 from agentbook.durable.journal.fenced_writer import Before, Writer
-from agentbook.durable.journal.records import Resolution
 
 Outcome = TypeVar("Outcome")
 
@@ -53,72 +58,62 @@ class FunctionResult(NamedTuple):
 
 
 class DurableCall(ABC, Generic[Outcome]):
-    """One pass of an identified call through its phases. A call that had to wait makes another pass, as a new object.
+    """One pass of an admitted call through its phases. A call that had to wait makes another pass, as a new object.
 
     A phase returns an outcome or a `Hold` to end the pass, or None to continue with the next phase.
 
     Attributes:
         name: the name of the tool, on every route. For a step that calls no tool, its name in the code.
         policy: the call's options.
+        code_key: the call's key if its tool runs code, as `Tool.runs_code` says.
+        is_resumed: True if this holder has started the call before, as when a remote worker repeats its request.
         is_answered: True if a given outcome replaces the function (`gate.Use`). The call then has no effect.
         on_late: receives a value that this turn can no longer record (internals/calls.md, Late results). `execute`
             sets it if the call must not be repeated.
-        reread: set by `admit` if the call is a read that has an equal recorded one.
+        reread: set at the admission, if the call is a read that has an equal recorded one.
     """
 
     writer: Writer
     name: str
     policy: CallPolicy
+    code_key: str | None = None
+    is_resumed = False
     is_answered = False
     on_late: Callable[[object], None] | None = None
     reread: Reread | None = None
 
     async def perform(self) -> Outcome | Hold:
-        """Return the call's outcome, from the journal or by executing the call. Return a `Hold` if the call must wait.
+        """Execute an admitted call, and return its recorded outcome. Return a `Hold` if the call must wait.
 
         An exception of the function is part of the outcome. Only signals, cancellation and journal errors are raised.
         """
-        # The journal comes before the gate. A finished call has happened, whatever a rule would say about it today.
-        recorded = await self.recorded_outcome()
-        if recorded is not None:
-            return recorded
+        if self.was_interrupted():
+            recovered = await self.recover()
+            if recovered is not None:
+                return recovered
 
-        # The gate comes before the intent. A call that it holds back has no intent, so a crash during that wait cannot
-        # make its outcome unknown.
-        refusal = await self.admit()
-        if refusal is not None:
-            return refusal
+        # The function starts only once the server has confirmed the intent. In the other order, a crash would leave an
+        # effect without a trace, and the successor would repeat it. That append also stops a fenced holder.
+        not_started = await self.record_intent()
+        if not_started is not None:
+            return not_started
 
-        async def run() -> Outcome | Hold:
-            if self.was_interrupted():
-                recovered = await self.recover()
-                if recovered is not None:
-                    return recovered
-
-            # The function starts only once the server has confirmed the intent. In the other order, a crash would leave
-            # an effect without a trace, and the successor would repeat it. That append also stops a fenced holder.
-            not_started = await self.record_intent()
-            if not_started is not None:
-                return not_started
-
-            result = await (self.execute() if self.reread is None else self.read_again(self.reread))
-            # The caller gets the outcome only once it is stored, so nothing can depend on a value that a replay lacks.
-            return await self.record_outcome(result)
-
-        return await self.supervise(run)
+        result = await (self.execute() if self.reread is None else self.read_again(self.reread))
+        # The caller gets the outcome only once it is stored, so nothing can depend on a value that a replay lacks.
+        return await self.record_outcome(result)
 
     async def record_intent(self) -> Outcome | Hold | None:
         """Take the call's effect key, if it has one, and record that the call starts.
 
         Every route comes here just before a call starts.
         """
-        if self.is_answered or self.is_resumed():
+        if self.is_answered or self.is_resumed:
             return await self.start()
         # This is a new start of the function. To delay it, return a `Hold` here.
-        key = self.key_if_code()
-        distrust = key and await trust.why_not_start(self.writer, key, self.name, uses_state=self.policy.state)
-        if distrust:
-            return Hold(signals=(HaltSignal(self.writer.place.run, distrust),))
+        if self.code_key is not None:
+            distrust = await trust.why_not_start(self.writer, self.code_key, self.name, uses_state=self.policy.state)
+            if distrust:
+                return Hold(signals=(HaltSignal(self.writer.place.run, distrust),))
         effect = self.effect_to_take()
         if effect is None:
             return await self.start()
@@ -156,51 +151,18 @@ class DurableCall(ABC, Generic[Outcome]):
                 raise
         for listener in failure_listeners:
             listener(self.writer.place.run, self.name, result.error)
-        outcome = await self.record_error(result.error, result)
-        # An error such as a timeout does not prove that the effect is missing. Recorded as a failure, it would invite a
-        # retry, so it is treated like a crash during the call.
-        if outcome is None:
-            outcome = await self.settle_unknown(result.error)
-        assert outcome is not None, "a call that may still be in flight is not started again"
-        return outcome
-
-    async def recover(self) -> Outcome | Hold | None:
-        """Find out how an interrupted call has ended. It may start again only if it did not happen."""
-        return await self.settle_unknown(None)
-
-    async def settle_unknown(self, error: BaseException | None) -> Outcome | Hold | None:
-        """Ask the reconciler about an unknown outcome. `error` is what the function has raised in this pass."""
-        resolution = await self.reconcile(live=error is not None)
-        if isinstance(resolution, str):
-            return await self.report_unknown(resolution, error)
-        return await self.apply_resolution(resolution)
-
-    def supervise(self, run: Callable[[], Awaitable[Outcome | Hold]]) -> Awaitable[Outcome | Hold]:
-        """Run the phases after the admission. By default they run in the caller's task, and are cancelled with it."""
-        return run()
-
-    def is_resumed(self) -> bool:
-        """Return whether this holder has started the call before, as when a remote worker repeats its request."""
-        return False
+        return await self.record_error(result.error, result)
 
     async def record_key_wait(self, duplicate: effect_keys.Duplicate) -> None:
         """Record that the call waits for its effect key. By default, a waiting call has no record."""
-
-    @abstractmethod
-    async def recorded_outcome(self) -> Outcome | Hold | None:
-        """Return the outcome that the journal holds for the call."""
-
-    @abstractmethod
-    async def admit(self) -> Outcome | Hold | None:
-        """Apply the gate's decision: refuse the call, replace its function with a given outcome, or let it pass."""
 
     @abstractmethod
     def was_interrupted(self) -> bool:
         """Return whether the call has started before, and may have had its effect."""
 
     @abstractmethod
-    def key_if_code(self) -> str | None:
-        """Return the call's key if its tool runs code, as `Tool.runs_code` says."""
+    async def recover(self) -> Outcome | Hold | None:
+        """Ask the reconciler how an interrupted call has ended. The call may start again only if it did not happen."""
 
     @abstractmethod
     def effect_to_take(self) -> Effect | None:
@@ -235,20 +197,12 @@ class DurableCall(ABC, Generic[Outcome]):
         """Record the value that `execute` has returned."""
 
     @abstractmethod
-    async def record_error(self, error: BaseException, result: FunctionResult) -> Outcome | Hold | None:
-        """Record the function's error. Return None if it leaves the effect unknown."""
+    async def record_error(self, error: BaseException, result: FunctionResult) -> Outcome | Hold:
+        """Record the function's error.
 
-    @abstractmethod
-    async def reconcile(self, *, live: bool) -> Resolution | str:
-        """Ask the call's reconciler, as `reconcilers.resolve` does."""
-
-    @abstractmethod
-    async def apply_resolution(self, resolution: Resolution) -> Outcome | Hold | None:
-        """Return the reconciled result, or let a call that did not happen start again."""
-
-    @abstractmethod
-    async def report_unknown(self, reason: str, error: BaseException | None) -> Outcome | Hold:
-        """Halt the run or inform the caller, as `on_unknown` says. `reason` is why the reconciler could not decide."""
+        An error such as a timeout does not prove that the effect is missing. Recorded as a failure, it would invite a
+        retry, so it is treated like a crash during the call.
+        """
 
 
 def ms_since(started: float) -> float:

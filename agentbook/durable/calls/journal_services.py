@@ -59,7 +59,7 @@ class JournalServices:
     inside: MakeToolContext | None = None
     slots: ModelSlots = _UNLIMITED
     tally: Callable[[], TallyPort | None] = lambda: None
-    interceptors: Callable[[], tuple[gate.Interceptor, ...]] = tuple
+    interceptors: Callable[[], tuple[gate.Interceptor, ...]] = lambda: ()
     copies: CopiesPort | None = None
     code: CodePort | None = None
     holds: tuple[gate.Interceptor, ...] = ()

@@ -79,7 +79,7 @@ class Binding(NamedTuple):
     emit: Callable[[object], Awaitable[None]]
     inside: ToolContextPort | None = None
     book: str = ""
-    fence: Callable[[], int] = int
+    fence: Callable[[], int] = lambda: 0
     on_late: Callable[[object], None] | None = None
     once: str = ""
 

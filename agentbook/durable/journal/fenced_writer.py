@@ -14,7 +14,7 @@ No lock, lease or clock takes part, so the length of the stall does not matter. 
 claim, a writer learns a new tail only from its own stored records. The fence protects the journal and nothing else.
 A's tool may still have its effect, so B starts that call again only if the tool is safe (`replay_by_position.py`).
 
-Read `Writer.append`, and follow it through `_append` and `_decide` to `_publish`, which has the fence.
+Read `Writer.append`, and follow it through `_append` and `_store_pending` to `_publish`, which has the fence.
 """
 
 from __future__ import annotations
@@ -26,8 +26,6 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TypeVar, cast
-
-from pydantic_core import to_json
 
 from agentbook.base.errors import (
     AgentbookError,
@@ -43,8 +41,7 @@ from agentbook.base.errors import (
 )
 from agentbook.base.failpoints import failpoint
 from agentbook.durable.journal.fold import Fold
-from agentbook.durable.journal.fold_cache import Memo, compressed, memo_name
-from agentbook.durable.journal.payloads import spill, store_value
+from agentbook.durable.journal.payloads import spill
 from agentbook.durable.journal.record_drafts import RecordDraft
 from agentbook.durable.journal.records import (
     Claim,
@@ -63,7 +60,7 @@ from agentbook.durable.journal.records import (
 from agentbook.durable.journal.redaction import LocalRedactor, Redactor
 from agentbook.durable.journal.redaction_notices import announce, with_redactions
 from agentbook.jetstream.client.connection import Connection
-from agentbook.jetstream.client.outages import impatiently, is_patient
+from agentbook.jetstream.client.outages import is_patient
 from agentbook.jetstream.client.refusals import (
     ApiError,
     PermissionDenied,
@@ -73,7 +70,7 @@ from agentbook.jetstream.client.refusals import (
     Undecided,
     WrongLastSequence,
 )
-from agentbook.jetstream.client.streams import JOURNAL, REPLACE
+from agentbook.jetstream.client.streams import JOURNAL
 
 log = logging.getLogger(__name__)
 
@@ -99,17 +96,11 @@ _RESULTS = _OUTCOMES - {"tool.partial"}
 _LOCAL_KNOWLEDGE = _RESULTS | {"tool.intent", "step.attempt"}
 """While a record of these kinds is unconfirmed, only this process knows whether and how its call has run."""
 
-_SMALLEST_MEMO = 32 * 1024
-"""Below this many bytes, reading the records is faster than reading and verifying a memo."""
-
 _JUST_NOW = 0.0005
 """Seconds after a confirmed write in which no other process can have read the journal and claimed it."""
 
 _AFTER_CLAIM = 0.005
 """The same limit after a claim. It is longer, so that the holder can build a request, and ends at its first await."""
-
-_HEADERS = 1024
-"""Bytes of the server's message limit that a memo leaves for its headers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,6 +119,7 @@ class _Pending:
         record: the record as the caller passed it.
         n: its number within the claim.
         read: the record as a replay will read it, including its large values.
+        what: its description, for error messages.
     """
 
     record: Record | RecordDraft[Record]
@@ -182,48 +174,18 @@ class Writer:
         self._connection = connection
         self._subject = connection.names.journal(place.run, place.step)
         self._deadline = deadline
-        self._next = 0
+        self._next_number = 0
         self._stored_at = -math.inf
         self._has_just_claimed = False
-        # The kind of this claim's last record, once that is stored. Writing on is then a bug, and not a signal.
-        self._ended = ""
+        # "commit" or "pause", once this claim's last record is stored. Writing on is then a bug, and not a signal.
+        self._final_kind = ""
         self._pending: _Pending | None = None
-        self._orphaned: tuple[tuple[Record | RecordDraft[Record], str, LocalRedactor], ...] = ()
+        self._queued: tuple[tuple[Record | RecordDraft[Record], str, LocalRedactor], ...] = ()
         self._sending: asyncio.Task[None] | None = None
         self._outcomes_in_flight = 0
         self._lock = asyncio.Lock()
         self._closing: asyncio.Event | None = None
-        self._folded: asyncio.Event | None = None
-
-    @property
-    def connection(self) -> Connection:
-        return self._connection
-
-    @property
-    def redactor(self) -> LocalRedactor:
-        """The run's redactor or, for a caller inside one of the run's blocks, that of the block."""
-        return self._redactor.for_caller()
-
-    @property
-    def tail(self) -> int:
-        """The sequence of the last record that this writer has read before its claim, or has stored since."""
-        return self.fold.upto
-
-    @property
-    def unwritten(self) -> str:
-        return "" if self._pending is None else self._pending.what
-
-    @property
-    def has_unsaved_outcomes(self) -> bool:
-        """True while the writer has information about a call that is not in the journal yet. Thread-safe."""
-        pending = self._pending
-        undecided = pending is not None and pending.record.kind in _LOCAL_KNOWLEDGE
-        return self.ended_by is None and bool(self._outcomes_in_flight or self._orphaned or undecided)
-
-    def end(self, signal: Signal) -> Signal:
-        """Stop the writer, so that later appends raise `signal`. Return the signal in effect: the first one wins."""
-        self.ended_by = self.ended_by or signal
-        return self.ended_by
+        self._record_stored: asyncio.Event | None = None
 
     async def append(self, record: R | RecordDraft[R], *, what: str = "a record", before: Before = None) -> R:
         """Add the envelope to a record, append it at this writer's tail, and return it as stored.
@@ -259,232 +221,10 @@ class Writer:
         except asyncio.CancelledError:
             # The caller was cancelled, perhaps by a timeout, but its call has happened. Losing the result would turn a
             # known outcome into an unknown one.
-            self._keep(record, what)
+            self._queue_result(record, what)
             raise
         finally:
             self._outcomes_in_flight -= is_local_only
-
-    def append_soon(self, record: Record) -> None:
-        """Queue a record without waiting for it. It is stored at once, and before any later call starts."""
-        if not self._ended:
-            self._orphaned += ((record, "a record", self.redactor),)
-            self._sending = self._sending or asyncio.create_task(self._send(), name=f"records of {self.place.run}")
-
-    async def _send(self) -> None:
-        """Store the queued records.
-
-        The lock is released after each batch, so that a time limit can interrupt a series of steps.
-        """
-        try:
-            while self._orphaned and not self._ended:
-                await self.decide_pending()
-        except (Signal, AgentbookError, ApiError, PublishError) as error:
-            # The values stay queued. The writer's next caller either stores them or gets the error.
-            log.debug("Failed to store the queued values of run %s: %r", self.place.run, error)
-        finally:
-            self._sending = None
-
-    def _keep(self, record: Record | RecordDraft[Record], what: str) -> None:
-        """Queue a result whose caller was cancelled before sending it. The writer's next operation stores it."""
-        if record.kind in _RESULTS and (self._pending is None or self._pending.record is not record):
-            self._orphaned += ((record, what, self.redactor),)
-
-    @contextmanager
-    def closing(self) -> Generator[None]:
-        """Within this block, append only call outcomes. This also applies to the writers of sub-agents.
-
-        Other records wait, so that no call starts and no turn ends.
-        """
-        closing = self._closing = asyncio.Event()
-        try:
-            yield
-        finally:
-            self._closing = None
-            closing.set()
-
-    async def wait_while_closing(self) -> None:
-        """Wait while this writer or an ancestor is in a `closing` block. Raise if the writer was stopped meanwhile."""
-        if self.parent is not None:
-            await self.parent.wait_while_closing()
-        if self._closing is not None:
-            await self._closing.wait()
-            if self.ended_by is not None:
-                raise self.ended_by
-
-    async def settled(self) -> None:
-        async with self._lock:
-            pass
-
-    async def unsafe_calls_ended(self) -> None:
-        """Wait until every unsafe call of this claim has a recorded outcome."""
-        while self.fold.has_unsafe_in_flight():
-            self._folded = self._folded or asyncio.Event()
-            self._folded.clear()
-            await self._folded.wait()
-
-    async def append_last(self, record: Commit | Pause) -> Commit | Pause | None:
-        """Append a commit or pause from outside the run's code, as on a timeout. Later appends raise `Committed`.
-
-        Returns the stored record, or None if the turn already has its last record. Raises as `append` does.
-        """
-        async with self._lock:
-            try:
-                if not self._ended:
-                    await self._ready()
-                if self._ended:
-                    return None
-                stored = await self._append(record, "a timeout")
-            except TailMoved:
-                raise self.end(await self.fenced_signal()) from None
-            self.end(Committed(stored.seq))
-            return self.fold.closed_by
-
-    async def append_claim(
-        self,
-        claim: Claim | RecordDraft[Claim] | Resolution | StepRuling | StepSkipped | KeyRevoked | Replaced | Purged,
-        *,
-        what: str = "the claim",
-        ttl: str | None = None,
-    ) -> Record:
-        """Append this writer's first record, which fences all other writers.
-
-        Raises:
-            TailMoved: another record was written first. The caller must read it and decide again.
-        """
-        async with self._lock:
-            record = await self._append(claim, what, ttl)
-        self._invalidate_parent_cache()
-        self._has_just_claimed = True
-        asyncio.get_running_loop().call_soon(self._holder_has_waited)
-        return record
-
-    def _holder_has_waited(self) -> None:
-        self._has_just_claimed = False
-
-    async def claim_again(self, claim: Claim | RecordDraft[Claim], claim_id: str) -> None:
-        """Append a new claim for code that has been waiting in this process. Raises as `append_claim` does."""
-        async with self._lock:
-            self.claim = claim_id
-            self.ended_by = None
-            self._next = 0
-            self._ended = ""
-            await self._append(claim, "the claim")
-        self._invalidate_parent_cache()
-
-    def _invalidate_parent_cache(self) -> None:
-        """Mark this sub-agent as unchecked in `Fold.checked_children` of its parent, since it can now make calls."""
-        if self.parent is not None:
-            self.parent.fold.child_claims[self.place.run] += 1
-            self.parent.fold.checked_children.discard(self.place.run)
-
-    async def confirm_held(self) -> None:
-        """Check that no newer claim holds the journal, so that a fenced holder sends no model request.
-
-        The read is skipped if the leader has just confirmed a write. Raises as `confirm_tail` does.
-        """
-        if self._closing or self.parent:
-            await self.wait_while_closing()
-        if self.parent is not None:
-            await self.parent.confirm_held()
-        if self._orphaned:
-            await self.decide_pending()
-        # This check only saves a request. If a takeover comes just after it, the append of the response is refused.
-        age = asyncio.get_running_loop().time() - self._stored_at
-        just_confirmed = age <= (_AFTER_CLAIM if self._has_just_claimed else _JUST_NOW)
-        if not just_confirmed or self._pending or self._ended or self.ended_by:
-            await self._confirm()
-
-    async def confirm_tail(self) -> None:
-        """Check the tail at the stream leader. For a sub-agent, also check its ancestors, whose new holders fence it.
-
-        Raises:
-            Fenced: a newer claim holds the journal.
-            JournalTruncated: the journal is unexpectedly empty.
-        """
-        if self.parent is not None:
-            await self.parent.confirm_tail()
-        await self._confirm()
-
-    async def _confirm(self) -> None:
-        async with self._lock:
-            try:
-                await self._check_writable()
-                if await self._tail() is not None:
-                    raise TailMoved
-            except TailMoved:
-                raise self.end(await self.fenced_signal("a request to the model")) from None
-
-    async def remember(self) -> None:
-        """Cache the journal's derived state as a memo, once the records since the last memo exceed that memo's size.
-
-        That threshold bounds the total cost of memos. Failures are ignored: they only make the next open slower.
-        """
-        fold = self.fold
-        place = self.place
-        if fold.bytes_since_memo <= max(fold.memo_size, _SMALLEST_MEMO):
-            return
-        found = Memo(fold.upto, self.claim, self._next - 1, fold)
-        encoded = found.encode_fold()  # before any await, because the next turn may take the fold over
-        fold.memo_size = len(encoded)
-        fold.bytes_since_memo = 0
-        try:
-            data = await compressed(found.encode(encoded))
-            if len(data) > self._connection.max_payload - _HEADERS:
-                large = await compressed(encoded)
-                with impatiently():
-                    blob = await store_value(self._connection, place.run, large, "a memo", name=memo_name(place.step))
-                data = found.encode(to_json({"$blob": blob}))
-            await self._connection.publish(self._connection.names.memo(place.run, place.step), data, headers=REPLACE)
-        except (ApiError, PublishError, PayloadTooLarge, JournalUnavailable) as error:
-            log.debug("Failed to store a memo of run %s: %s", place.run, error)
-
-    async def decide_pending(self) -> None:
-        """Flush queued values and any append that a cancelled caller left unconfirmed. Raises as `append` does."""
-        async with self._lock:
-            try:
-                await self._ready()
-            except TailMoved:
-                raise self.end(await self.fenced_signal()) from None
-
-    async def _check_writable(self) -> None:
-        await self._ready()
-        # Check after `_ready`: the append that a cancelled caller left pending may have been the last record.
-        if self._ended:
-            raise UsageError(
-                f"Run {self.place.run} cannot write another record after its {self._ended}. Return from the handler "
-                "after that call."
-            )
-
-    async def _ready(self) -> None:
-        if self.ended_by is not None:
-            raise self.ended_by
-        if self._pending is not None:
-            # A cancelled caller left this record unconfirmed, so it may be the tail by now. The next record can name
-            # neither the expected tail nor its own number until that is settled.
-            await self._decide(self._pending)
-        while self._orphaned and not self._ended:
-            record, what, redactor = self._orphaned[0]
-            with redactor.activated():  # the caller may be in another block than the record's author
-                try:
-                    await self._append(record, what)
-                except asyncio.CancelledError:
-                    self._keep(record, what)
-                    raise
-                finally:
-                    self._orphaned = self._orphaned[1:]
-
-    def _encoded(self, record: Record | RecordDraft[Record], at: str) -> bytes:
-        place = self.place
-        envelope = {
-            "run": place.run,
-            "step": place.step,
-            "iteration": place.iteration,
-            "attempt": place.attempt,
-            "claim": self.claim,
-            "n": self._next,
-            "at": at,
-        }
-        return record.encode_with(envelope)
 
     async def _append(self, record: Record | RecordDraft[Record], what: str, ttl: str | None = None) -> Record:
         redactor = self.redactor
@@ -497,18 +237,19 @@ class Writer:
         # Large values go to the object store first, so that no stored record refers to a missing value. A crash in
         # between leaves only an unused object.
         data = await spill(self._connection, self.place.run, whole, what)
-        # Keep the record before sending it. If the caller is cancelled during the send, `_ready` finds it here.
-        self._pending = _Pending(record, self._next, data, read, what, ttl)
-        return await self._decide(self._pending)
+        # Keep the record before sending it. If the caller is cancelled during the send, `_catch_up` finds it here.
+        self._pending = _Pending(record, self._next_number, data, read, what, ttl)
+        return await self._store_pending(self._pending)
 
-    async def _decide(self, pending: _Pending) -> Record:
+    async def _store_pending(self, pending: _Pending) -> Record:
+        """Publish the pending record, and apply it to the fold once the server has confirmed it."""
         try:
             seq = await self._publish(pending)
         except (JournalFull, PayloadTooLarge, ConfigError):
             self._pending = None  # definitely not stored, so its number can be reused
             raise
         self._pending = None
-        self._next = pending.n + 1
+        self._next_number = pending.n + 1
         stored = pending.read.stored_at(seq)
         if stored.redacted:
             announce(self.place.run, self.fold.redacted, stored.redacted)
@@ -516,12 +257,12 @@ class Writer:
         self.fold.add(stored, len(pending.data))
         if self.on_stored is not None:
             self.on_stored(stored)
-        if self._folded is not None:
-            self._folded.set()
+        if self._record_stored is not None:
+            self._record_stored.set()
         if pending.n == 0:
             self.claimed_at = seq
             self.book = self.fold.book
-        self._ended = stored.kind if stored.kind in ("commit", "pause") else ""
+        self._final_kind = stored.kind if stored.kind in ("commit", "pause") else ""
         failpoint("after_append", stored.iteration, stored.kind)
         return stored
 
@@ -530,8 +271,8 @@ class Writer:
         last: PublishError | None = None
         headers = {HOST: self.host} if self.host and isinstance(pending.record, Pause) else None
         if pending.n == 0:
-            life = self._connection.server_instance
-            headers = {SERVER: life} if life else {}
+            instance = self._connection.server_instance
+            headers = {SERVER: instance} if instance else {}
             if self._takes_over(pending.read):
                 headers[TAKEOVER] = "1"
         tries = self._connection.api.tries(self._deadline)
@@ -576,6 +317,268 @@ class Writer:
             f"{last}. The run is retried when the server is available."
         )
 
+    async def _own_record(self, pending: _Pending) -> int | None:
+        """Return the sequence if a rejected append was stored anyway, or None to retry. Raise `TailMoved` if fenced."""
+        tail = await self._newer_tail()
+        if tail is None:
+            # With replication, a competing record can be proposed but not yet applied, so the tail looks unchanged.
+            return None
+        # Only the claim id tells this writer from its successor, which has the same run, turn and attempt.
+        if (tail.claim, tail.n) == (self.claim, pending.n):
+            return tail.seq
+        raise TailMoved
+
+    async def _newer_tail(self) -> Record | None:
+        """Return the journal's last record at the stream leader, or None if this writer knows it already."""
+        stored = await self._connection.last(JOURNAL, self._subject)
+        # An empty journal would look like a new run, whose calls would all be executed again.
+        if stored is None and self.tail:
+            raise JournalTruncated(
+                f"The journal of run {self.place.run} is empty, but it had a record {self.tail}: the run was purged "
+                "or the stream was replaced. The run cannot resume safely, and another id would repeat its effects."
+            )
+        if stored is None or stored.seq <= self.tail:
+            return None
+        return decode(stored.data, stored.seq)
+
+    @property
+    def connection(self) -> Connection:
+        return self._connection
+
+    @property
+    def redactor(self) -> LocalRedactor:
+        """The run's redactor or, for a caller inside one of the run's blocks, that of the block."""
+        return self._redactor.for_caller()
+
+    @property
+    def tail(self) -> int:
+        """The sequence of the last record that this writer has read before its claim, or has stored since."""
+        return self.fold.upto
+
+    @property
+    def last_number(self) -> int:
+        """The number, within this claim, of the last record that this writer has stored."""
+        return self._next_number - 1
+
+    @property
+    def unwritten(self) -> str:
+        """The description of the record that is sent but not confirmed, or an empty string."""
+        return "" if self._pending is None else self._pending.what
+
+    @property
+    def has_unsaved_outcomes(self) -> bool:
+        """True while the writer has information about a call that is not in the journal yet. Thread-safe."""
+        pending = self._pending
+        undecided = pending is not None and pending.record.kind in _LOCAL_KNOWLEDGE
+        return self.ended_by is None and bool(self._outcomes_in_flight or self._queued or undecided)
+
+    def end(self, signal: Signal) -> Signal:
+        """Stop the writer, so that later appends raise `signal`. Return the signal in effect: the first one wins."""
+        self.ended_by = self.ended_by or signal
+        return self.ended_by
+
+    def append_soon(self, record: Record) -> None:
+        """Queue a record without waiting for it. It is stored at once, and before any later call starts."""
+        if not self._final_kind:
+            self._queued += ((record, "a record", self.redactor),)
+            self._sending = self._sending or asyncio.create_task(
+                self._store_queued(), name=f"records of {self.place.run}"
+            )
+
+    async def _store_queued(self) -> None:
+        """Store the queued records.
+
+        The lock is released after each batch, so that a time limit can interrupt a series of steps.
+        """
+        try:
+            while self._queued and not self._final_kind:
+                await self.flush()
+        except (Signal, AgentbookError, ApiError, PublishError) as error:
+            # The values stay queued. The writer's next caller either stores them or gets the error.
+            log.debug("Failed to store the queued values of run %s: %r", self.place.run, error)
+        finally:
+            self._sending = None
+
+    def _queue_result(self, record: Record | RecordDraft[Record], what: str) -> None:
+        """Queue a result whose caller was cancelled before sending it. The writer's next operation stores it."""
+        if record.kind in _RESULTS and (self._pending is None or self._pending.record is not record):
+            self._queued += ((record, what, self.redactor),)
+
+    @contextmanager
+    def closing(self) -> Generator[None]:
+        """Within this block, append only call outcomes. This also applies to the writers of sub-agents.
+
+        Other records wait, so that no call starts and no turn ends.
+        """
+        closing = self._closing = asyncio.Event()
+        try:
+            yield
+        finally:
+            self._closing = None
+            closing.set()
+
+    async def wait_while_closing(self) -> None:
+        """Wait while this writer or an ancestor is in a `closing` block. Raise if the writer was stopped meanwhile."""
+        if self.parent is not None:
+            await self.parent.wait_while_closing()
+        if self._closing is not None:
+            await self._closing.wait()
+            if self.ended_by is not None:
+                raise self.ended_by
+
+    async def wait_for_append(self) -> None:
+        """Wait until the append that is in flight, if any, has ended."""
+        async with self._lock:
+            pass
+
+    async def wait_for_unsafe_calls(self) -> None:
+        """Wait until every unsafe call of this claim has a recorded outcome."""
+        while self.fold.has_unsafe_in_flight():
+            self._record_stored = self._record_stored or asyncio.Event()
+            self._record_stored.clear()
+            await self._record_stored.wait()
+
+    async def append_last(self, record: Commit | Pause) -> Commit | Pause | None:
+        """Append a commit or pause from outside the run's code, as on a timeout. Later appends raise `Committed`.
+
+        Returns the stored record, or None if the turn already has its last record. Raises as `append` does.
+        """
+        async with self._lock:
+            try:
+                if not self._final_kind:
+                    await self._catch_up()
+                if self._final_kind:
+                    return None
+                stored = await self._append(record, "a timeout")
+            except TailMoved:
+                raise self.end(await self.fenced_signal()) from None
+            self.end(Committed(stored.seq))
+            return self.fold.closed_by
+
+    async def append_claim(
+        self,
+        claim: Claim | RecordDraft[Claim] | Resolution | StepRuling | StepSkipped | KeyRevoked | Replaced | Purged,
+        *,
+        what: str = "the claim",
+        ttl: str | None = None,
+    ) -> Record:
+        """Append this writer's first record, which fences all other writers.
+
+        Raises:
+            TailMoved: another record was written first. The caller must read it and decide again.
+        """
+        async with self._lock:
+            record = await self._append(claim, what, ttl)
+        self._invalidate_parent_cache()
+        self._has_just_claimed = True
+        asyncio.get_running_loop().call_soon(self._holder_has_waited)
+        return record
+
+    def _holder_has_waited(self) -> None:
+        self._has_just_claimed = False
+
+    async def claim_again(self, claim: Claim | RecordDraft[Claim], claim_id: str) -> None:
+        """Append a new claim for code that has been waiting in this process. Raises as `append_claim` does."""
+        async with self._lock:
+            self.claim = claim_id
+            self.ended_by = None
+            self._next_number = 0
+            self._final_kind = ""
+            await self._append(claim, "the claim")
+        self._invalidate_parent_cache()
+
+    def _invalidate_parent_cache(self) -> None:
+        """Mark this sub-agent as unchecked in `Fold.checked_children` of its parent, since it can now make calls."""
+        if self.parent is not None:
+            self.parent.fold.child_claims[self.place.run] += 1
+            self.parent.fold.checked_children.discard(self.place.run)
+
+    async def confirm_held(self) -> None:
+        """Check that no newer claim holds the journal, so that a fenced holder sends no model request.
+
+        The read is skipped if the leader has just confirmed a write. Raises as `confirm_tail` does.
+        """
+        if self._closing or self.parent:
+            await self.wait_while_closing()
+        if self.parent is not None:
+            await self.parent.confirm_held()
+        if self._queued:
+            await self.flush()
+        # This check only saves a request. If a takeover comes just after it, the append of the response is refused.
+        age = asyncio.get_running_loop().time() - self._stored_at
+        just_confirmed = age <= (_AFTER_CLAIM if self._has_just_claimed else _JUST_NOW)
+        if not just_confirmed or self._pending or self._final_kind or self.ended_by:
+            await self._confirm_own_tail()
+
+    async def confirm_tail(self) -> None:
+        """Check the tail at the stream leader. For a sub-agent, also check its ancestors, whose new holders fence it.
+
+        Raises:
+            Fenced: a newer claim holds the journal.
+            JournalTruncated: the journal is unexpectedly empty.
+        """
+        if self.parent is not None:
+            await self.parent.confirm_tail()
+        await self._confirm_own_tail()
+
+    async def _confirm_own_tail(self) -> None:
+        async with self._lock:
+            try:
+                await self._check_writable()
+                if await self._newer_tail() is not None:
+                    raise TailMoved
+            except TailMoved:
+                raise self.end(await self.fenced_signal("a request to the model")) from None
+
+    async def flush(self) -> None:
+        """Flush queued values and any append that a cancelled caller left unconfirmed. Raises as `append` does."""
+        async with self._lock:
+            try:
+                await self._catch_up()
+            except TailMoved:
+                raise self.end(await self.fenced_signal()) from None
+
+    async def _check_writable(self) -> None:
+        await self._catch_up()
+        # Check after `_catch_up`: the append that a cancelled caller left pending may have been the last record.
+        if self._final_kind:
+            raise UsageError(
+                f"Run {self.place.run} cannot write another record after its {self._final_kind}. Return from the "
+                "handler after that call."
+            )
+
+    async def _catch_up(self) -> None:
+        """Store the unconfirmed record and the queued ones, so that the next record can name its expected tail."""
+        if self.ended_by is not None:
+            raise self.ended_by
+        if self._pending is not None:
+            # A cancelled caller left this record unconfirmed, so it may be the tail by now. The next record can name
+            # neither the expected tail nor its own number until that is settled.
+            await self._store_pending(self._pending)
+        while self._queued and not self._final_kind:
+            record, what, redactor = self._queued[0]
+            with redactor.activated():  # the caller may be in another block than the record's author
+                try:
+                    await self._append(record, what)
+                except asyncio.CancelledError:
+                    self._queue_result(record, what)
+                    raise
+                finally:
+                    self._queued = self._queued[1:]
+
+    def _encoded(self, record: Record | RecordDraft[Record], at: str) -> bytes:
+        place = self.place
+        envelope = {
+            "run": place.run,
+            "step": place.step,
+            "iteration": place.iteration,
+            "attempt": place.attempt,
+            "claim": self.claim,
+            "n": self._next_number,
+            "at": at,
+        }
+        return record.encode_with(envelope)
+
     def _takes_over(self, record: Record) -> bool:
         holder = self.fold.holder
         interrupted = holder is not None and self.fold.closed_by is None and holder.attempt == self.place.attempt
@@ -593,29 +596,6 @@ class Writer:
                 f"This connection may not publish to {self._subject}. Grant its NATS user that permission. {error}"
             )
         return error
-
-    async def _own_record(self, pending: _Pending) -> int | None:
-        """Return the sequence if a rejected append was stored anyway, or None to retry. Raise `TailMoved` if fenced."""
-        tail = await self._tail()
-        if tail is None:
-            # With replication, a competing record can be proposed but not yet applied, so the tail looks unchanged.
-            return None
-        # Only the claim id tells this writer from its successor, which has the same run, turn and attempt.
-        if (tail.claim, tail.n) == (self.claim, pending.n):
-            return tail.seq
-        raise TailMoved
-
-    async def _tail(self) -> Record | None:
-        stored = await self._connection.last(JOURNAL, self._subject)
-        # An empty journal would look like a new run, whose calls would all be executed again.
-        if stored is None and self.tail:
-            raise JournalTruncated(
-                f"The journal of run {self.place.run} is empty, but it had a record {self.tail}: the run was purged "
-                "or the stream was replaced. The run cannot resume safely, and another id would repeat its effects."
-            )
-        if stored is None or stored.seq <= self.tail:
-            return None
-        return decode(stored.data, stored.seq)
 
     async def fenced_signal(self, refused: str = "") -> Signal:
         """Return a `Fenced` signal that names the first fencing record after this writer's tail.

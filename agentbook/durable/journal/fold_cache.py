@@ -7,6 +7,7 @@ record at that sequence (internals/journal.md, Memo).
 from __future__ import annotations
 
 import asyncio
+import logging
 import zlib
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
@@ -16,15 +17,28 @@ from pydantic import TypeAdapter
 from pydantic_core import from_json, to_json
 
 from agentbook.base import codec
-from agentbook.base.errors import JournalError
+from agentbook.base.errors import JournalError, JournalUnavailable, PayloadTooLarge
 from agentbook.base.usage import Spent, Usage
+from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Facts, Fold, PastAttempt, PastCall
+from agentbook.durable.journal.payloads import store_value
 from agentbook.durable.journal.records import ModelResponse, Record, from_fields
 from agentbook.durable.journal.state_fold import NO_STATE, StateFold
+from agentbook.jetstream.client.outages import impatiently
+from agentbook.jetstream.client.refusals import ApiError, PublishError
+from agentbook.jetstream.client.streams import REPLACE
+
+log = logging.getLogger(__name__)
 
 VERSION = 3
 
+_SMALLEST_MEMO = 32 * 1024
+"""Below this many bytes, reading the records is faster than reading and verifying a memo."""
+
 _SMALLEST_COMPRESSED = 64 * 1024
+
+_HEADERS = 1024
+"""Bytes of the server's message limit that a memo leaves for its headers."""
 
 Json = dict[str, Any]
 
@@ -73,7 +87,33 @@ def memo_name(step: str) -> str:
     return f"memo.{step}"
 
 
-async def compressed(data: bytes) -> bytes:
+async def store_memo(writer: Writer) -> None:
+    """Cache the writer's fold as a memo, once the records since the last memo exceed that memo's size.
+
+    That threshold bounds the total cost of memos. Failures are ignored: they only make the next open slower.
+    """
+    fold = writer.fold
+    if fold.bytes_since_memo <= max(fold.memo_size, _SMALLEST_MEMO):
+        return
+    connection = writer.connection
+    place = writer.place
+    memo = Memo(fold.upto, writer.claim, writer.last_number, fold)
+    encoded = memo.encode_fold()  # before any await, because the next turn may take the fold over
+    fold.memo_size = len(encoded)
+    fold.bytes_since_memo = 0
+    try:
+        data = await _compressed(memo.encode(encoded))
+        if len(data) > connection.max_payload - _HEADERS:
+            large = await _compressed(encoded)
+            with impatiently():
+                blob = await store_value(connection, place.run, large, "a memo", name=memo_name(place.step))
+            data = memo.encode(to_json({"$blob": blob}))
+        await connection.publish(connection.names.memo(place.run, place.step), data, headers=REPLACE)
+    except (ApiError, PublishError, PayloadTooLarge, JournalUnavailable) as error:
+        log.debug("Failed to store a memo of run %s: %s", place.run, error)
+
+
+async def _compressed(data: bytes) -> bytes:
     """Compress a large memo, which mostly repeats the text of a conversation."""
     if len(data) < _SMALLEST_COMPRESSED:
         return data

@@ -226,7 +226,7 @@ async def resolve_as_holder(
         The record, or None if the same resolution is already recorded. Raises as `resolve` does.
     """
     as_stored = replace(stated, value=writer.redactor.value(stated.value))
-    await writer.decide_pending()
+    await writer.flush()
     step = writer.fold.facts.by_key(subject)
     if step is None:
         raise OperationRejected(f"Run {writer.place.run} has no halted call {subject}", "not_halted")

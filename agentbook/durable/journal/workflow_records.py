@@ -72,7 +72,7 @@ class NamedRecords:
     async def _exclusive(self) -> AsyncGenerator[None]:
         async with self._lock:
             if self.writer.unwritten:
-                await self.writer.decide_pending()  # a cancelled caller may have left this very record pending
+                await self.writer.flush()  # a cancelled caller may have left this very record pending
             yield
 
     @property

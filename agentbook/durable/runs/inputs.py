@@ -545,7 +545,7 @@ class Placement:
         # Without the lock, one call would mistake another's reserved input for that of a dead holder.
         async with self._lock:
             # A cancelled call may have placed an input without returning it.
-            await self._writer.decide_pending()
+            await self._writer.flush()
             queue: list[StoredInput] = []
             if at_live_edge(fold, attempt, position):
                 queue = await self._finish_recorded()
@@ -565,7 +565,7 @@ class Placement:
     async def place_before(self, name: str, mode: str, position: int) -> None:
         """Record the queued inputs of `mode` for the step `name`, which then reads them from `Facts.placed`."""
         async with self._lock:
-            await self._writer.decide_pending()
+            await self._writer.flush()
             queue = await self._finish_recorded()
             await self._new(queue, mode, position, name)
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from agentbook.agents.worker import task_delivery
 from agentbook.base import failpoints
-from agentbook.durable.journal import fenced_writer
+from agentbook.durable.journal import fold_cache
 from support.state_histories import DRIVERS
 
-fenced_writer._SMALLEST_MEMO = 0  # so that a successor starts from a memo, as in a long run
+fold_cache._SMALLEST_MEMO = 0  # so that a successor starts from a memo, as in a long run
 
 if "TRAP" in os.environ:
     os.environ["TRAP"] += f" {os.getpid()}"

@@ -19,6 +19,7 @@ import agentbook
 from agentbook import handler
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits, open_journal
 from agentbook.durable.journal.fenced_writer import Place
+from agentbook.durable.journal.fold_cache import store_memo
 from agentbook.durable.journal.reader import FoldCache, read_fold
 from agentbook.jetstream.client.connection import Connection, connect
 from agentbook.jetstream.server import embedded
@@ -83,7 +84,7 @@ class Peer(peer.Peer):
         journal = await open_journal(connection, holding, Limits(), cache=known)
         took = time.monotonic() - begun
         await journal.commit("continue", state=STATE)
-        await journal.writer.remember()
+        await store_memo(journal.writer)
         known.keep(run, "main", journal.writer.fold)
         return took
 

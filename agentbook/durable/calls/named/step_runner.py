@@ -289,6 +289,7 @@ class StepRunner:
         await self._wait_for_hold(call, hold)
 
     async def _wait_for_hold(self, call: StepCall, hold: Hold) -> None:
+        """Pause the run for a hold, or wait in place where it cannot be replayed. A cell overrides this."""
         signals = hold.as_signals(self._place.run)
         if hold.until is not None and not hold.signals and self._checks.unreplayed_call():
             await self._wait_in_place(call, hold.until, hold.reason)

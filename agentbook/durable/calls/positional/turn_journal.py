@@ -111,9 +111,9 @@ class TurnJournal:
         self.stopped = False
         self._check_unsafe_tool: Callable[[str], None] | None = None
         self._batch: ToolBatch | None = None
-        self._undoing = False
+        self._is_replay_only = False
         self._mismatch: JournalError | None = None
-        self._stopped: Signal | None = None
+        self._stop_signal: Signal | None = None
 
     @cached_property
     def runner(self) -> ToolRunner:
@@ -239,13 +239,13 @@ class TurnJournal:
             Fenced: Another worker has claimed the run.
         """
         self.writer.redactor.learn(credentials_of(sent))
-        with self._using():
+        with self._positional_call():
             return await self.requests.respond(request, name, sent, usage)
 
     @library
     async def request_failed(self, failure: FailedRequest) -> None:
         """Record that the model request for the next position has failed. Raises `Fenced` after a newer claim."""
-        with self._using():
+        with self._positional_call():
             await self.writer.append(failure, what=f"a failed request of {failure.model}")
 
     @library
@@ -309,7 +309,7 @@ class TurnJournal:
             for prepared in calls:
                 if prepared.policy.replay != "safe":
                     self._check_unsafe_tool(prepared.call.name)
-        with self._using():
+        with self._positional_call():
             # All positions are taken before any call starts. They then follow the model's reply, and not the order in
             # which concurrent calls happen to finish, which a replay could not reproduce.
             places = [(self.positions.take(), prepared) for prepared in calls]
@@ -346,7 +346,7 @@ class TurnJournal:
             JournalError: a call is still in flight (reason ``concurrent_use``).
         """
         fold = self.writer.fold
-        with self._using():
+        with self._positional_call():
             if action not in ("fail", "abort"):
                 replay_by_position.refuse_missing_calls(fold, self.writer.place.attempt, self.position)
                 # No call is in flight, so an open intent belongs to a call that the handler has cancelled itself.
@@ -437,7 +437,7 @@ class TurnJournal:
             await host.suspend(raised or Signal("the turn has ended"), early=False)
 
     def resume(self) -> None:
-        self._stopped = None
+        self._stop_signal = None
         self.stopped = False
         self.counts.claimed_again()
         self.pauses.resume()
@@ -448,16 +448,18 @@ class TurnJournal:
         Calls in flight may still be recorded.
         """
         self.stopped = True
-        self._stopped = self._stopped or signal
+        self._stop_signal = self._stop_signal or signal
 
-    def late_result(self, start: ToolIntent | StepAttempt, value: object, in_flight: Callable[[], bool] = bool) -> None:
+    def late_result(
+        self, start: ToolIntent | StepAttempt, value: object, in_flight: Callable[[], bool] = lambda: False
+    ) -> None:
         """Hand over the value of a call that this turn can no longer record. Safe to call from any thread.
 
         A worker that was fenced by a takeover writes nothing: only the successor decides about its calls. If it
         does not know of the takeover yet, `late_results.py` finds that out from the journal.
         """
         record_late = self.services.record_late
-        if record_late is not None and not isinstance(self._stopped or self.writer.ended_by, Fenced):
+        if record_late is not None and not isinstance(self._stop_signal or self.writer.ended_by, Fenced):
             record_late(LateResult(start, value, self.writer, in_flight))
 
     async def close_interrupted_calls(self) -> None:
@@ -486,7 +488,7 @@ class TurnJournal:
         return strongest
 
     async def _pause(self, pause: Pause) -> Pause:
-        signal = self.writer.ended_by or self._stopped
+        signal = self.writer.ended_by or self._stop_signal
         if signal is not None:
             raise signal
         record = await self.writer.append(pause)
@@ -496,11 +498,11 @@ class TurnJournal:
     @property
     def stop_reason(self) -> Signal | JournalError | None:
         """The reason why no further call may start, or None."""
-        return self.writer.ended_by or self._stopped or self._mismatch
+        return self.writer.ended_by or self._stop_signal or self._mismatch
 
     @property
     def cancelled(self) -> bool:
-        return isinstance(self._stopped, CancelSignal)
+        return isinstance(self._stop_signal, CancelSignal)
 
     def check(self) -> None:
         reason = self.stop_reason
@@ -510,16 +512,17 @@ class TurnJournal:
     @contextmanager
     def replay_only(self) -> Generator[None]:
         """Reject new calls and commits while the code is replayed for a rollback."""
-        self._undoing = True
+        self._is_replay_only = True
         try:
             yield
         finally:
-            self._undoing = False
+            self._is_replay_only = False
 
     @contextmanager
-    def _using(self) -> Generator[None]:
+    def _positional_call(self) -> Generator[None]:
+        """Reserve the positions for one call or commit, and remember an error that must also stop all later ones."""
         self.check()
-        if self._undoing:
+        if self._is_replay_only:
             raise RollingBack(f"Run {self.writer.place.run} is being rolled back, so no new call can start.")
         self.positions.acquire()
         try:

@@ -28,7 +28,7 @@ class Bank:
         record_intent = DurableCall.record_intent
 
         async def when_open(call):
-            if call.name != "pay" or call.is_resumed() or call.writer.clock.now() >= self.opens:
+            if call.name != "pay" or call.is_resumed or call.writer.clock.now() >= self.opens:
                 return await record_intent(call)
             self.holds += 1
             return Hold(until=self.opens, reason=REASON)

@@ -15,6 +15,7 @@ from agentbook.base.errors import (
     ToolError,
 )
 from agentbook.durable.calls.named.step_functions import Task
+from agentbook.durable.journal.fold_cache import store_memo
 from agentbook.durable.journal.reader import FoldCache, read_fold
 from agentbook.durable.journal.records import ErrorInfo, Resolution
 from agentbook.durable.journal.redaction import Redactor
@@ -195,7 +196,7 @@ async def test_a_step_in_flight_during_a_memo_is_unknown_after_a_crash(runs):
     await entered.wait()
     for number in range(20):
         await run.step(f"read {number}", runs.does("read", "x" * 2000), replay="safe")
-    await runs.journal.writer.remember()
+    await store_memo(runs.journal.writer)
     assert runs.journal.writer.fold.bytes_since_memo == 0, "the memo is written"
     with dies_at("inside_step", "charge"):
         go.set()

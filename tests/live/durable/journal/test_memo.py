@@ -10,7 +10,7 @@ from support.deadlines import DEADLINE
 from support.journal_steps import Step
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool
-from agentbook.durable.journal import fenced_writer, fold_cache
+from agentbook.durable.journal import fold_cache
 from agentbook.durable.journal.reader import FoldCache, read_fold, read_journal
 from agentbook.durable.journal.records import Commit, StepValue, decode
 from agentbook.jetstream.client.connection import connect
@@ -22,7 +22,7 @@ TURNS = 200
 @pytest.fixture(autouse=True)
 def memos_of_short_journals(monkeypatch):
     """Lower the memo threshold, so that short journals get memos."""
-    monkeypatch.setattr(fenced_writer, "_SMALLEST_MEMO", 4000)
+    monkeypatch.setattr(fold_cache, "_SMALLEST_MEMO", 4000)
 
 
 @pytest.fixture
@@ -109,7 +109,7 @@ async def grown(step, turns=6):
         await journal.tool(ToolCall("a", {"n": turn}), "unsafe", lambda call: asyncio.sleep(0, "y" * 2000))
         await journal.commit("continue", state={"messages": ["x" * 500] * (turn + 1)})
     journal.writer.fold.memo_size = 0
-    await journal.writer.remember()
+    await fold_cache.store_memo(journal.writer)
     journal = await step.open(iteration=turns, dispatch=turns + 1)
     await journal.tool(ToolCall("a", {"n": turns}), "unsafe", lambda call: asyncio.sleep(0, "y"))
     return journal
@@ -169,7 +169,7 @@ async def test_missing_or_stale_memo_only_costs_time(step):
     journal.writer.fold.memo_size = 0
     for number in range(20):
         await journal.writer.append(StepValue(name=f"x{number}", value="y" * 2000 + str(number)))
-    await journal.writer.remember()
+    await fold_cache.store_memo(journal.writer)
     assert (await stored_memo(step)).data != old
     await step.connection.publish(step.connection.names.memo(step.run, "agent"), old)
     fold = await read_fold(step.connection, step.run, "agent", None, FoldCache())
@@ -185,7 +185,7 @@ async def test_oversized_memo_is_stored_in_the_object_store(connection):
         await journal.tool(ToolCall("a"), "safe", lambda call: asyncio.sleep(0, "y" * 100_000))
         messages = [*messages, secrets.token_urlsafe(150_000)]  # it cannot be compressed
         await journal.commit("continue", state={"messages": messages})
-        await journal.writer.remember()
+        await fold_cache.store_memo(journal.writer)
     stored = await stored_memo(step)
     assert len(stored.data) < 1000
     upto = fold_cache.parse(stored.data)["upto"]

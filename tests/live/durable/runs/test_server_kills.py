@@ -8,7 +8,7 @@ from support.processes import wait_until
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook.base.errors import RunEnded
-from agentbook.durable.journal import fenced_writer
+from agentbook.durable.journal import fold_cache
 from agentbook.durable.runs import inputs, retention
 from agentbook.jetstream.client.streams import INPUTS, JOURNAL, MEMO, RUNS
 
@@ -91,7 +91,7 @@ def test_an_input_stays_withdrawn_if_the_server_dies_before_it_deletes_the_queue
 @pytest.mark.rule("removed-stays-removed")
 def test_a_purged_run_does_not_return_after_its_journal_has_expired(server, book, monkeypatch):
     monkeypatch.setattr(retention, "TOMBSTONE_TTL", "1s")
-    monkeypatch.setattr(fenced_writer, "_SMALLEST_MEMO", 0)
+    monkeypatch.setattr(fold_cache, "_SMALLEST_MEMO", 0)
     book.core.service.call(book.core.connection.publish, book.core.connection.names.memo("older", "other"), b"")
     asking(book, "older")[0].steer("This input keeps the server from deleting the whole file.")
     run, approval = asking(book, "r", conversation=True)

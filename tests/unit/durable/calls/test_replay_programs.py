@@ -189,7 +189,7 @@ class Process:
             return decode(world.stored[-1].data, self.paused)
         except ValueError as error:
             await self.run._runtime.drain()
-            await self.journal.writer.settled()  # as a worker's commit does, before another attempt can claim
+            await self.journal.writer.wait_for_append()  # as a worker's commit does, before another attempt can claim
             return f"failed: {error}"
         except (AgentbookError, Signal) as error:
             return f"halted: {error}"
