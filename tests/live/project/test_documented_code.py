@@ -45,9 +45,15 @@ ANY_LIBRARY = "docs/how-to/any-library.md"
 CONVERSATION = (Answer(calls=(Call("refund", {"order": 42}),)), Answer("Order 42 is refunded."), Answer("On Monday."))
 
 
+def expected_prints(code: str) -> list[str]:
+    return re.findall(r"^ *#> (.*)", code, re.MULTILINE)
+
+
 def has_untested_cells(page: str) -> bool:
+    """The site's build runs the cells of a page that shows an output, but does not check what they print."""
+    cells = blocks(page, "ipython")
     runs_in_the_site_build = "<!-- show" in text(page)
-    return bool(blocks(page, "ipython")) and not runs_in_the_site_build
+    return any(expected_prints(cell.code) or not runs_in_the_site_build for cell in cells)
 
 
 def execute(page: str, module: ModuleType, capsys: pytest.CaptureFixture[str]) -> None:
@@ -61,7 +67,7 @@ def execute(page: str, module: ModuleType, capsys: pytest.CaptureFixture[str]) -
         elif not block.directive:
             if inspect.iscoroutine(pending := eval(code, vars(module))):
                 asyncio.run(pending)
-            assert capsys.readouterr().out.splitlines() == re.findall(r"^ *#> (.*)", block.code, re.MULTILINE), name
+            assert capsys.readouterr().out.splitlines() == expected_prints(block.code), name
 
 
 @pytest.fixture
@@ -102,7 +108,7 @@ def test_the_page_of_other_libraries_prints_what_it_says_and_a_replay_sends_noth
     for is_replay in (False, True):
         provider.say(*CONVERSATION)
         printed = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, env=variables, text=True)
-        assert (printed.splitlines(), not provider.asked) == (re.findall(r"(?m)^ *#> (.*)", code), is_replay)
+        assert (printed.splitlines(), not provider.asked) == (expected_prints(code), is_replay)
 
 
 @pytest.mark.skipif(not os.environ.get("AGENTBOOK_LIBRARIES"), reason="runs in `make soak NAME=libraries`")
@@ -172,6 +178,8 @@ def test_the_cells_of_a_page_run_in_a_kernel(page, settings, tmp_path):
             cell = kernel.execute(block.code)
             assert cell.errors == []
             assert "UsageError" not in cell.text
+            if expected := expected_prints(block.code):
+                assert cell.text.splitlines() == expected
     finally:
         kernel.stop()
 
