@@ -71,9 +71,6 @@ class WithRole(Generic[P, T_co]):
         digest = codec.digest([self.role.name, digest_of(parts)])
         return replace(self, role=self.role.model_copy(update={"request": digest}))
 
-    def without_usage(self) -> WithRole[P, T_co]:
-        return WithRole(self.function, self.role, self.input, sent=self.sent)
-
     def ended(self, value: object, error: BaseException | None, ms: float) -> Role:
         fields: Mapping[str, object] = self.read(value) if error is None else {}
         return self.role.model_copy(update={"ms": ms, **fields})

@@ -153,3 +153,18 @@ def test_the_reply_of_a_sub_agent_is_named_and_never_stands_in_for_the_answer(bo
     assert replies == [("reviewer", True), ("manager", False)]
     assert 'ab-delegated"><div class="ab-by"><b><bdi>reviewer</bdi>' in render_html(chat)
     assert "\n    reviewer · turn 1\n" in str(chat)
+
+
+def test_a_reused_reply_keeps_the_name_of_the_model_that_gave_it(book):
+    def reply(*_):
+        return ModelResponse([TextPart("Hello.")])
+
+    names = []
+    for instructions in ("Be brief.", "Be polite.", "Be brief."):
+        agent = pydantic_ai.Agent(FunctionModel(reply), name="clerk", instructions=instructions)
+        run = book.start(agent, "Hi.", cell="greeting")
+        run.wait()
+        (request,) = [call for call in run.calls() if call.kind == "model"]
+        names.append(request.name)
+    assert request.origin == "from an earlier try"
+    assert names == [names[0]] * 3
