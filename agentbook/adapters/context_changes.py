@@ -28,8 +28,9 @@ from agentbook.base import codec
 from agentbook.base.codec import scalars
 from agentbook.base.credentials import CredentialFinder
 from agentbook.base.errors import ValueNotJournalable
+from agentbook.base.user_files import is_user_class
 from agentbook.durable.calls.step_identity import is_serializable
-from agentbook.durable.journal.error_locations import is_user_file, warn
+from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.redaction import Redactor
 
 _MAX_PARTS = 50_000
@@ -437,7 +438,7 @@ def _parts_of(value: Any, *, is_watched: bool) -> dict[Any, object] | None:
         return dict.fromkeys(list(value), True)
     if issubclass(kind, type) or _is_table(value):
         return None
-    is_own = _is_users(kind)
+    is_own = is_user_class(kind)
     if not (is_own or is_watched or _is_declared(kind)):
         return None
     attributes = _attributes_of(value)
@@ -483,8 +484,3 @@ def _package_of(value: object) -> str:
 
 def _is_declared(kind: type) -> bool:
     return issubclass(kind, BaseModel | SimpleNamespace) or dataclasses.is_dataclass(kind)
-
-
-def _is_users(kind: type) -> bool:
-    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
-    return kind.__module__ == "__main__" or (file is not None and is_user_file(file))

@@ -9,17 +9,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from types import FrameType, MethodType, TracebackType
 
-# Frames from these packages are hidden. All other frames count as the user's.
-_FOLDED = sys.stdlib_module_names | {"agentbook", "anyio", "ipykernel", "IPython", "nats", "pydantic"}
+# The packages that run the user's code. Their frames are hidden, whereas those of other libraries explain an error.
+_RUNTIME = sys.stdlib_module_names | {"agentbook", "anyio", "ipykernel", "IPython", "nats", "pydantic"}
 
 
-def is_user_frame(frame: FrameType) -> bool:
-    return _package_of(frame) not in _FOLDED
+def is_runtime_frame(frame: FrameType) -> bool:
+    return _package_of(frame) in _RUNTIME
 
 
-def has_user_frame(innermost: FrameType) -> bool:
-    """Return whether a frame or one of its callers is the user's."""
-    return any(is_user_frame(frame) for frame, _ in traceback.walk_stack(innermost))
+def has_only_runtime_frames(innermost: FrameType) -> bool:
+    """Return whether a frame and all its callers belong to the runtime."""
+    return all(is_runtime_frame(frame) for frame, _ in traceback.walk_stack(innermost))
 
 
 def _package_of(frame: FrameType) -> str:
@@ -94,7 +94,7 @@ def _user_frames(frames: TracebackType | None) -> tuple[TracebackType | None, bo
     while frames is not None:
         package = _package_of(frames.tb_frame)
         folded |= package == "agentbook"
-        if package not in _FOLDED:
+        if package not in _RUNTIME:
             if user_frames and user_frames[-1].tb_frame is frames.tb_frame:
                 user_frames.pop()  # the `async with` around the line that raised
             user_frames.append(frames)

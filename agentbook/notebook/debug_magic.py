@@ -18,11 +18,11 @@ from IPython.core.error import UsageError
 
 from agentbook.base.ids import root_of
 from agentbook.base.notices import echo
-from agentbook.base.tracebacks import is_user_frame
+from agentbook.base.tracebacks import is_runtime_frame
+from agentbook.base.user_files import is_user_file
 from agentbook.book.runtime.loop_thread import interrupted, waiting_for_book
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.debugging import failure_listeners, post_mortems
-from agentbook.durable.journal.error_locations import is_user_file
 from agentbook.views.untrusted_text import sentence
 
 _POLL_SECONDS = 0.05
@@ -58,7 +58,7 @@ class _LastFailure:
         traceback = error.__traceback__
         if traceback is None or isinstance(error, BdbQuit) or not isinstance(error, Exception):
             return
-        if any(is_user_frame(frame) for frame, _ in walk_tb(traceback)):
+        if not all(is_runtime_frame(frame) for frame, _ in walk_tb(traceback)):
             self.failure = _Failure(run, name, type(error).__name__, _message_of(error), traceback)
 
     def holds(self, run: str, name: str) -> bool:
@@ -104,7 +104,7 @@ def _has_user_source(file: str) -> bool:
 def _open(failure: _Failure) -> None:
     echo(sentence(f"{failure.name} failed in run {failure.run}: {failure.kind}: {failure.message}", _HEADLINE))
     traceback = failure.traceback
-    while traceback.tb_next is not None and not is_user_frame(traceback.tb_frame):
+    while traceback.tb_next is not None and is_runtime_frame(traceback.tb_frame):
         traceback = traceback.tb_next
     debugger = _PostMortem(nosigint=True)
     debugger.reset()

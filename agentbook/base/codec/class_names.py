@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 import inspect
 import re
 import sys
-import sysconfig
 from collections.abc import Callable
-from pathlib import PurePath
 from types import ModuleType, UnionType
 from typing import Any, Union, cast, get_args, get_origin
 
@@ -17,6 +14,7 @@ from pydantic import JsonValue
 
 from agentbook.base.codec.scalars import Unstorable
 from agentbook.base.errors import JournalError
+from agentbook.base.user_files import file_of, is_user_file
 
 NOTEBOOK = "__agentbook_notebook__"
 """The module in which a worker runs the cells of a notebook."""
@@ -118,9 +116,9 @@ def known_class(name: str) -> object:
 
 def _possible_modules(module: str) -> list[list[str]]:
     """Return the groups of modules that another process may have known as `module`, the most likely group first."""
-    files = {name: _file_of(loaded) for name, loaded in sys.modules.copy().items()}
+    files = {name: file_of(loaded) for name, loaded in sys.modules.copy().items()}
     if module in ("__main__", NOTEBOOK):
-        of_user = [name for name, file in files.items() if _is_user_file(file)]
+        of_user = [name for name, file in files.items() if is_user_file(file)]
         return [["__main__", *served], of_user]
     if module.startswith("agentbook."):  # its internal modules move between versions
         return [[name for name in files if name.startswith("agentbook.")]]
@@ -141,22 +139,7 @@ def _classes_named(qualname: str, modules: list[str]) -> dict[type, str]:
 
 def user_modules() -> list[ModuleType]:
     """Return the imported modules that belong neither to Python, nor to agentbook, nor to an installed package."""
-    return [module for module in list(sys.modules.values()) if _is_user_file(_file_of(module))]
-
-
-def _file_of(module: object) -> str:
-    if type(module) is not ModuleType:
-        return ""
-    return str(vars(module).get("__file__") or "")
-
-
-def _is_user_file(file: str) -> bool:
-    return bool(file) and "-packages" not in file and not file.startswith(_library_folders())
-
-
-@functools.cache
-def _library_folders() -> tuple[str, str]:
-    return sysconfig.get_path("stdlib"), str(PurePath(__file__).parents[2] / "_")[:-1]
+    return [module for module in list(sys.modules.values()) if is_user_file(file_of(module))]
 
 
 def _look_up(name: str) -> object:

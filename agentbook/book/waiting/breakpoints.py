@@ -25,7 +25,7 @@ from agentbook.base import system
 from agentbook.base.ids import root_of
 from agentbook.base.notices import PREFIX, notify
 from agentbook.base.optional_libraries import ipython_shell
-from agentbook.base.tracebacks import has_user_frame
+from agentbook.base.tracebacks import has_only_runtime_frames
 from agentbook.book.runtime.loop_thread import lasting_waits, on_our_loops
 from agentbook.book.waiting.front_end import END_OF_INPUT, KernelCell, Terminal, front_end_of_caller, keyboard
 from agentbook.durable.calls.call_output import CallOutput
@@ -250,7 +250,7 @@ def _interact(debugger: Any, original: Callable[..., None], frame: FrameType | N
     if frame is None or not _is_in_run(debugger):
         original(debugger, frame, traceback)
         return
-    if not has_user_frame(frame):
+    if has_only_runtime_frames(frame):
         # A step has left the user's function. To quit here would raise in the worker, or in its event loop.
         debugger.set_continue()
         return

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import re
 import sys
 import warnings
 from contextvars import Context, ContextVar
-from pathlib import Path, PureWindowsPath
+from pathlib import PureWindowsPath
 from typing import TYPE_CHECKING
 
 from agentbook.base.notices import AgentbookWarning
 from agentbook.base.optional_libraries import ipython_shell
+from agentbook.base.user_files import is_user_file
 
 if TYPE_CHECKING:
     from agentbook.durable.journal.records import ErrorInfo
@@ -22,10 +22,6 @@ _FRAME = re.compile(
 )
 _WHOLE_FRAME = re.compile(r'^  File "(?P<file>[^"\n]+)", line .*\n(?:    .*\n)*', re.M)
 _AFTER_CAUSE = re.compile(r"(?<=following exception:\n\n)|(?<=another exception occurred:\n\n)")
-# The frames of compiled libraries have relative paths, such as `pandas/_libs/index.pyx`.
-_LIBRARY_PATH = re.compile(r"[\\/](site-packages|dist-packages|lib[\\/]python3[^\\/]*)[\\/]|^<frozen |\.(pyx|px[di])$")
-_LIBRARIES = tuple(str(folder / "_")[:-1] for folder in (Path(__file__).parents[2], Path(re.__file__).parents[1]))
-"""The directories of agentbook and the standard library. On Windows the latter has no recognizable name."""
 
 _OMITTED = "  … library code …\n"
 
@@ -130,8 +126,3 @@ def _place(frame: re.Match[str]) -> str:
     if cell["number"] is None:  # only the cell's own kernel knows it
         return f"line {frame['line']}"
     return f"cell [{cell['number']}], line {frame['line']}"
-
-
-@functools.lru_cache(maxsize=1024)
-def is_user_file(file: str) -> bool:
-    return not file.startswith(_LIBRARIES) and _LIBRARY_PATH.search(file) is None
