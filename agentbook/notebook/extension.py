@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from IPython.core.getipython import get_ipython
 from IPython.display import clear_output
 
+from agentbook.base import displays
 from agentbook.base.errors import StepMismatch
 from agentbook.book.reading.live_display import live_views
 from agentbook.book.waiting import front_end
@@ -40,7 +41,7 @@ def load(shell: InteractiveShell) -> None:
     shell.events.callbacks["pre_run_cell"].insert(0, _before_cell)
     shell.events.register("post_run_cell", _after_cell)
     shell.events.register("post_run_cell", _define_book)
-    live_views.update(widget=_widget_of, waited=_save_after_wait, find_card=_find_card)
+    live_views.update(waited=_save_after_wait, find_card=_find_card)
     loading_card.enable_in_cell()  # the cell that loads the extension may also start a run
     capture(shell)
     debug_magic.extend(shell)
@@ -58,12 +59,6 @@ def unload(shell: InteractiveShell) -> None:
     live_views.clear()
     release(shell)
     debug_magic.restore(shell)
-
-
-def _widget_of(subject: object) -> Any:
-    from agentbook.notebook.live_widgets import widget_of
-
-    return widget_of(subject)
 
 
 def _save_after_wait(run: Run) -> None:
@@ -115,7 +110,7 @@ def _after_cell(result: ExecutionResult | None) -> None:
         for run_id in refused.intersection(open_book.core.cells.refused):
             from agentbook.book import Run
 
-            _widget_of(Run(open_book, run_id)).show()
+            displays.new_widget(Run(open_book, run_id)).show()
 
 
 def _refused_runs(error: object) -> set[str]:

@@ -14,11 +14,10 @@ if TYPE_CHECKING:
     from agentbook.views import call_list, card_file, costs, dashboard, events, read_only_card, run_facts, state, tables
     from agentbook.views.chat import asks, forms, left_out, transcript
     from agentbook.views.chat import types as chat_types
-    from agentbook.views.graph import agent_outline, run_graph
+    from agentbook.views.graph import run_graph
     from agentbook.views.timeline import run_timeline
 
 __all__ = [
-    "agent_outline",
     "asks",
     "call_list",
     "card_file",
@@ -38,7 +37,6 @@ __all__ = [
 ]
 
 _IN_SUBPACKAGES = {
-    "agent_outline": "graph.agent_outline",
     "asks": "chat.asks",
     "chat_types": "chat.types",
     "forms": "chat.forms",

@@ -147,7 +147,7 @@ class PydanticAgent(SessionAgent):
             replays[tool.name] = policy.for_tool(tool.name, metadata_of(tool.function, tool.metadata)).replay
         return replays
 
-    def _fixed_instructions(self) -> str:
+    def fixed_instructions(self) -> str:
         return "\n\n".join(part for part in _instructions(self.agent) if isinstance(part, str))
 
     @property

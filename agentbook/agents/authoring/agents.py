@@ -7,15 +7,14 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Literal, Protocol, cast
 
 from pydantic import JsonValue, TypeAdapter, ValidationError
 from pydantic.errors import PydanticUserError
 
-from agentbook import views
 from agentbook.agents.authoring.tools import Tool, decoded, faults
 from agentbook.agents.authoring.workflows import check_timeout, check_version
-from agentbook.base import codec
+from agentbook.base import codec, displays
 from agentbook.base.codec.annotations import output_type_error
 from agentbook.base.errors import ConfigError, InvalidOutput, UsageError
 from agentbook.base.ids import check_name
@@ -36,16 +35,26 @@ from agentbook.models.context_window import MAX_RESULT_CHARACTERS, HistoryHook, 
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.models.model import FunctionModel, ModelLike, answering, is_remote
 
-if TYPE_CHECKING:
-    from agentbook.views.graph.agent_outline import AgentOutline, ToolOutline
-    from agentbook.views.graph.formats import Direction, Graph
-
 _DESCRIPTION = "Submit the final answer. Call this tool on its own, once you have all the information you need."
 
 _ANSWER = "answer"
 """The argument name under which an answer that is not a JSON object is wrapped."""
 
 _FENCED = re.compile(r"\s*```(?:json)?\s*\n(.*?)\n?```\s*", re.DOTALL)
+
+
+class AgentGraph(Protocol):
+    """The graph of an agent. A notebook draws it, and it has the exports of `Run.graph`."""
+
+    def to_mermaid(self) -> str: ...
+
+    def to_graphviz(self) -> Any: ...
+
+    def to_dot(self) -> str: ...
+
+    def to_svg(self) -> str: ...
+
+    def to_png(self) -> bytes: ...
 
 
 class BaseAgent(Declared):
@@ -134,7 +143,7 @@ class BaseAgent(Declared):
     def reconcilers(self) -> dict[str, Reconcile]:
         return {entry.name: entry.reconciled for entry in self.tools if entry.policy.reconcile is not None}
 
-    def graph(self, *, direction: Direction = "LR") -> Graph:
+    def graph(self, *, direction: Literal["TB", "LR", "BT", "RL"] = "LR") -> AgentGraph:
         """Return the graph of the agent's model, tools and sub-agents.
 
         Args:
@@ -144,35 +153,14 @@ class BaseAgent(Declared):
             >>> print(agent.graph().to_mermaid())
             flowchart ...
         """
-        return views.agent_outline.draw(self._outline(), direction)
+        return displays.agent_graph(self, direction)
 
     def _repr_html_(self) -> str:
-        return views.agent_outline.render(self._outline())
+        return displays.agent_html(self)
 
-    def _fixed_instructions(self) -> str:
+    def fixed_instructions(self) -> str:
+        """Return the part of the instructions that is known before a run."""
         return ""
-
-    def _outline(self) -> AgentOutline:
-        tools = [self._tool_outline(name, replay) for name, replay in self.replays.items()]
-        return views.agent_outline.AgentOutline(self.name, self.model_name, self._fixed_instructions(), tools)
-
-    def _tool_outline(self, name: str, replay: Replay) -> ToolOutline:
-        entry = self.toolbox.get(name)
-        if entry is None:  # a tool of another library
-            return views.agent_outline.ToolOutline(name, replay)
-        key = f"{function_name(entry.policy.once)}(…)" if callable(entry.policy.once) else entry.policy.once
-        below = entry.agent._outline() if isinstance(entry, SubAgent) else None
-        return views.agent_outline.ToolOutline(
-            name,
-            replay,
-            key or "",
-            entry.description,
-            below,
-            entry.policy.read_only,
-            has_approval=bool(entry.policy.approve),
-            uses_state=entry.policy.state,
-            runs_code=entry.runs_code,
-        )
 
 
 def initial_values_of(agent: str, tools: Sequence[Tool[..., object]]) -> dict[str, object]:
@@ -365,7 +353,7 @@ class Agent(BaseAgent):
     def model_name(self) -> str:
         return self.model.name
 
-    def _fixed_instructions(self) -> str:
+    def fixed_instructions(self) -> str:
         return self.instructions
 
     def prepare(self, redactor: Redactor) -> None:

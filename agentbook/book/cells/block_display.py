@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from agentbook.agents.worker.event_loops import within_run
+from agentbook.base import displays
 from agentbook.base.errors import AgentbookError
 from agentbook.base.notices import echo
 from agentbook.base.optional_libraries import ipython_display
@@ -59,7 +60,7 @@ class _CellBlocks:
                 return
             self._cards[run.id] = run
         if live_views:
-            live_views["widget"](run).show()
+            displays.new_widget(run).show()
 
     def _after_cell(self, _: object) -> None:
         with self._lock:

@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from importlib import import_module
 from importlib.util import find_spec
 from types import SimpleNamespace
 from typing import Any
 
+from agentbook.base import displays
 from agentbook.book.runtime.marimo_cells import in_marimo_page
 
 live_views: dict[str, Callable[..., Any]] = {}
-"""What IPython's extension provides: ``widget`` (`widget_of`), ``waited`` and ``find_card``. Empty without it."""
+"""What IPython's extension provides: ``waited`` and ``find_card``. Empty without it."""
 
 
 def live_widget(subject: object) -> Any:
     """Return a new widget for `subject`, or None if the caller's front end shows none."""
-    if in_marimo_page() and find_spec("anywidget"):
-        # marimo loads no extensions. The package `notebook` lies above this one.
-        return import_module("agentbook.notebook.live_widgets").widget_of(subject)
-    if "widget" in live_views:
-        return live_views["widget"](subject)
+    if live_views or (in_marimo_page() and find_spec("anywidget")):  # marimo loads no extensions
+        return displays.new_widget(subject)
     return None
 
 
