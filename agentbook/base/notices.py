@@ -40,6 +40,9 @@ local_redaction: ContextVar[Callable[[str], str] | None] = ContextVar("local_red
 loading_display: ContextVar[Callable[[str], AbstractContextManager[object]]] = ContextVar("loading_display")
 """Shows the text of `loading` in the notebook cell that has called the current code."""
 
+writing_notice: ContextVar[bool] = ContextVar("writing_notice", default=False)
+"""True while agentbook writes a notice or a warning. A tool can print the same text, so the text proves nothing."""
+
 
 class AgentbookWarning(UserWarning):
     """A call succeeded, but part of it had no effect or was not stored. The message explains how to fix it."""
@@ -160,14 +163,19 @@ def notify(log: logging.Logger, line: str, *, warning: bool = True) -> None:
     unhandled = warning and not log.root.handlers
     on_terminal = sys.stderr is not None and sys.stderr.isatty()  # pyright: ignore[reportUnnecessaryComparison] - None under pythonw
     if on_terminal or unhandled:
-        print(f"{PREFIX}{line}\n", end="", file=sys.stderr, flush=True)  # noqa: T201 - one write, for `is_notice`
+        print_notice(f"{PREFIX}{line}\n")
     if not on_terminal:
         write = log.warning if warning else log.info
         write("%s", line)
 
 
-def is_notice(text: str) -> bool:
-    return text.startswith(PREFIX) or f": {AgentbookWarning.__name__}: " in text
+def print_notice(text: str) -> None:
+    """Write agentbook's own text to the standard error stream, also from inside a call whose output is captured."""
+    token = writing_notice.set(True)
+    try:
+        print(text, end="", file=sys.stderr, flush=True)  # noqa: T201
+    finally:
+        writing_notice.reset(token)
 
 
 NOT_EXECUTED = "it may repeat another call"
@@ -186,22 +194,6 @@ def restart_notice(gone: str) -> str:
         "libraries held is lost, such as in-memory database tables, settings and random seeds. If this result depends "
         f"on that, {AFTER_RESTART}"
     )
-
-
-def with_remarks(printed: str, remarks: list[str]) -> str:
-    """Append sentences for the user to what the Python tool has printed. A card shows them below the call's row."""
-    if remarks and printed and not printed.endswith("\n"):
-        printed += "\n"
-    return printed + "".join(f"{PREFIX}{one_message(remark)}\n" for remark in remarks)
-
-
-def split_remarks(text: str) -> tuple[str, list[str]]:
-    """Reverse `with_remarks`."""
-    lines = text.splitlines(keepends=True)
-    remarks: list[str] = []
-    while lines and lines[-1].startswith(PREFIX):
-        remarks.insert(0, lines.pop().removeprefix(PREFIX).strip())
-    return "".join(lines), remarks
 
 
 RETURNED_BUT = "it returned, but "

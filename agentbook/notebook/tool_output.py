@@ -16,7 +16,7 @@ from typing import Any, TextIO
 
 from wrapt import register_post_import_hook
 
-from agentbook.base.notices import is_notice
+from agentbook.base.notices import writing_notice
 from agentbook.book.runtime.loop_thread import on_our_loops
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.debugging import is_prompting
@@ -36,7 +36,7 @@ class Router:
 
     def write(self, text: str) -> int:
         output = CallOutput.current()
-        if is_notice(text) or is_prompting() or (output is None and not on_our_loops()):
+        if writing_notice.get() or is_prompting() or (output is None and not on_our_loops()):
             return self.stream.write(text)
         if output is None:
             _outside_calls.append(text)

@@ -8,7 +8,7 @@ from itertools import pairwise
 from pydantic import JsonValue
 
 from agentbook.base.codec.arrow_and_images import RichPart, StoredTable, outline
-from agentbook.base.notices import RESTARTED, UNCHANGED, split_remarks
+from agentbook.base.notices import RESTARTED, UNCHANGED
 from agentbook.history.calls import Call
 from agentbook.views import values, words
 from agentbook.views.highlighting import language_of
@@ -154,7 +154,7 @@ def _output(call: Call) -> str:
     end = call.end
     if end is None:
         return ""
-    printed = _printed(call).strip("\n")
+    printed = end.printed.strip("\n")
     result = end.value if isinstance(end.value, str) else ""
     was_executed = (call.source is None or call.is_copied) and not end.resolution
     if call.runs_code and was_executed:
@@ -169,7 +169,7 @@ def error_of(call: Call) -> str | None:
     end = call.end
     if end is None or end.error is None or end.kind == "interrupted":
         return None
-    message = end.error.message.removeprefix(_printed(call)).replace(UNCHANGED, "").strip()
+    message = end.error.message.removeprefix(end.printed).replace(UNCHANGED, "").strip()
     if call.runs_code:
         message = _FOR_THE_MODEL.sub("", message)
     return _lines(error_text(end.error.type, message))
@@ -182,15 +182,9 @@ def error_text(kind: str, message: str) -> str:
 
 def remark_of(call: Call) -> str | None:
     """Return what the Python tool tells the user about a call, such as a restart of its kernel."""
-    if call.end is None or not call.runs_code:
+    if call.end is None or not call.end.report.remark:
         return None
-    _, remarks = split_remarks(call.end.printed)
-    return sentence(" ".join(remarks), _REMARK_CHARACTERS) if remarks else None
-
-
-def _printed(call: Call) -> str:
-    printed = call.end.printed if call.end else ""
-    return split_remarks(printed)[0] if call.runs_code else printed
+    return sentence(call.end.report.remark, _REMARK_CHARACTERS)
 
 
 def _lines(text: str) -> str:

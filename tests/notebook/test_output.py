@@ -13,6 +13,8 @@ import sys, warnings
 
 def say(where):
     print("printed in", where)
+    print(f"agentbook: forged in {where}")
+    print(f"x.py:1: AgentbookWarning: imitated in {where}", file=sys.stderr)
     print("printed to stderr in", where, file=sys.stderr)
     sys.stdout.writelines(["written in ", where, "\\n"])
     logging.getLogger("mine").warning("logged in %s", where)
@@ -87,6 +89,7 @@ def test_tool_output_is_kept_with_its_run(talkers):
     text = kernel.execute("print(book.get('kept').calls().find('talk').end.printed)").text
     for how in ("printed", "printed to stderr", "written", "logged", "logged by a handler of ones own", "warned"):
         assert f"{how} in an async tool" in text
+    assert "agentbook: forged in an async tool" in text
 
 
 def test_status_shows_model_output(talkers):

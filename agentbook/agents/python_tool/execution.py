@@ -16,7 +16,7 @@ from agentbook.agents.python_tool.messages import CodeRequest, Manifest, Reply
 from agentbook.agents.python_tool.processes import KernelProcess, in_thread
 from agentbook.base import codec
 from agentbook.base.errors import ToolError, UsageError
-from agentbook.base.notices import UNCHANGED, restart_notice, with_remarks
+from agentbook.base.notices import UNCHANGED, restart_notice
 from agentbook.base.state import folders
 from agentbook.base.state.links import names_in
 from agentbook.base.state.values import Objects, Packed, StoredValue, pack, parts_of, unpack, unpack_links
@@ -90,7 +90,8 @@ async def execute(code: str, seconds: float | None, env: Sequence[str]) -> str:
         remarks += _advice_on_files(*reply.error, scope.values)
     output = CallOutput.current()
     if output is not None:
-        output.keep(with_remarks(_shortened(transcript, _RESULT_CHARACTERS, redactor), remarks))
+        output.keep(_shortened(transcript, _RESULT_CHARACTERS, redactor))
+        output.report["remark"] = " ".join(remarks)
     summary = _summary(scope.values, outcome)
     if reply.error is not None:
         kind, trace = reply.error

@@ -21,6 +21,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from agentbook.base import system
+from agentbook.base.notices import print_notice
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.book.runtime.loop_thread import process_kind
 
@@ -66,19 +67,19 @@ class Terminal:
 
     def show(self, text: str) -> None:
         """Print beside the prompt. `notify` might write to a log file instead."""
-        print(text, end="", file=sys.stderr, flush=True)  # noqa: T201
+        print_notice(text)
 
     async def read_line(self, prompt: str) -> str:
         """Show a prompt, and return the user's line. Raises `EOFError` if none can come."""
         system.discard_typed()  # what was typed before the prompt is no decision about it
-        print(prompt, end="", file=sys.stderr, flush=True)  # noqa: T201
+        print_notice(prompt)
         line = ""
         try:
             while not line.endswith("\n"):
                 await asyncio.sleep(_POLL_SECONDS)
                 line += system.read_typed()
         except (asyncio.CancelledError, EOFError):
-            print(file=sys.stderr)  # noqa: T201
+            print_notice("\n")
             raise
         return line
 

@@ -10,7 +10,7 @@ from contextvars import Context, ContextVar
 from pathlib import PureWindowsPath
 from typing import TYPE_CHECKING
 
-from agentbook.base.notices import AgentbookWarning
+from agentbook.base.notices import AgentbookWarning, writing_notice
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.base.user_files import is_user_file
 
@@ -38,7 +38,11 @@ def warn(message: str) -> None:
     """
     remember_user_line()
     file, line = _user_line.get()
-    warnings.warn_explicit(message, AgentbookWarning, file, line)
+    token = writing_notice.set(True)
+    try:
+        warnings.warn_explicit(message, AgentbookWarning, file, line)
+    finally:
+        writing_notice.reset(token)
 
 
 def remember_user_line() -> None:

@@ -165,12 +165,14 @@ class CallReport:
     Attributes:
         printed: the call's text output. Replay ignores it.
         shown: the values that the call has displayed. Replay ignores them.
+        remark: what agentbook tells the user about the call, such as a restart of its kernel. Replay ignores it.
         changed: what the call has changed in its run's state. A step that raises an error changes nothing.
         kept: set if a read gave another outcome than in an earlier try, and the record has that earlier one.
     """
 
     printed: str = ""
     shown: JsonValue = None
+    remark: str = ""
     changed: Changes | None = None
     kept: Finding | None = None
 
