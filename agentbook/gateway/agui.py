@@ -6,7 +6,6 @@ instead. The ids of the gateway's own messages are derived from the journal.
 
 from __future__ import annotations
 
-import re
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, suppress
 from functools import partial
@@ -28,7 +27,7 @@ from agentbook.book import Book
 from agentbook.book.commands import operations
 from agentbook.book.reading import event_stream
 from agentbook.book.reading.outcome import until, until_done_or_asking
-from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, approval_id, key_of_approval
+from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, approval_id, key_of_approval, name_in
 from agentbook.durable.journal.payloads import unspilled
 from agentbook.durable.runs import inputs, storage
 from agentbook.durable.runs.snapshots import AGENT_STEP
@@ -475,7 +474,7 @@ class _Chat:
             call = self.call_ids.get(item.subject)
             if call is not None:
                 # Only the prompt names the tool. A step that needs an approval was not requested by the model.
-                name = re.split(r"[ (]", item.prompt.removeprefix("May "))[0]
+                name = name_in(item.prompt)
                 if any(requested["name"] == name for requested in self._requested):
                     yield from self._call(call, name, to_json(item.input).decode())
                 else:

@@ -24,7 +24,6 @@ from agentbook.durable.runs.pending import ASKING
 from agentbook.notebook.cell_messages import has_moved_on
 from agentbook.notebook.laboratory import laboratory
 from agentbook.notebook.widgets import RunCard
-from agentbook.reuse.tries import EARLIER_TRY
 from agentbook.views.run_head import AT_WORK
 from agentbook.views.untrusted_text import sentence
 
@@ -52,7 +51,7 @@ async def _fail_if_a_try_asks(run: Run) -> None:
     while run.info.status == "running":  # noqa: ASYNC110 - another process may execute the run
         await asyncio.sleep(_TICK_SECONDS)
     for held in await asyncio.to_thread(run.pending, 0):
-        if EARLIER_TRY in held.prompt:
+        if held.held_by_try:
             asked = f"{sentence(held.prompt, _PROMPT)} {held.warning}".rstrip()
             raise UsageError(
                 f"Run {run.id} waits for an approval: {asked}\n"

@@ -124,9 +124,9 @@ class Original(BaseModel):
         """Return the variables and files that its calls have left, which a run that copies them must own."""
         return [value for call in self.calls for value in values_in(call.changed)]
 
-    def input_like(self, key: str, prompt: str) -> JsonValue:
+    def input_like(self, key: str, name: str) -> JsonValue:
         """Return the arguments of the call that an approval's call replaces: at its place, or the tool's only one."""
-        alike = [call for call in self.calls if call.input and prompt.startswith(f"May {call.signature[1]}(")]
+        alike = [call for call in self.calls if call.input and call.signature[1] == name]
         alike = [call for call in alike if call.place == place_of(run_of(key), "tool", key)] or alike
         return alike[0].input if len(alike) == 1 else None
 

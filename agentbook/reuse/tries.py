@@ -37,17 +37,15 @@ from agentbook.reuse.try_ledger import EFFECTS, EarlierCall, Ledger, Progress, V
 
 log = logging.getLogger(__name__)
 
-EARLIER_TRY = "An earlier try"
-"""How the reason of each approval that a try asks for begins."""
-
 _MOST_SHOWN = 5
 
 _HOW_TO_PRETEND = "To skip it while you tune, answer first, and then add --pretend {name}=RESULT (in Python, pretend=)."
 _UNSEEN = "The run pretends {names}, but has not seen such a tool yet. Check that you did not mean {name}."
+_UNEDITED = "An earlier try did not make this call, and no function or message was edited since."
 
 _VETOES: dict[Veto, str] = {
-    "intervened": f"{EARLIER_TRY} was steered, stopped or refused, and did not make this call.",
-    "purged": f"{EARLIER_TRY} was purged, and may have made this call.",
+    "intervened": "An earlier try was steered, stopped or refused, and did not make this call.",
+    "purged": "An earlier try was purged, and may have made this call.",
 }
 
 
@@ -157,7 +155,7 @@ class TryInterceptor(Copier):
         if unseen and call.kind != "agent":  # a sub-agent may have that tool, and its own calls are held
             return AskApproval(_UNSEEN.format(names=", ".join(unseen), name=call.name))
         if call.name in self._ledger.pretended:
-            return AskApproval(f"{EARLIER_TRY} pretended {call.name}, and this one does not.")
+            return AskApproval(f"An earlier try pretended {call.name}, and this one does not.", may_replace=())
         return None
 
     def _has_effect(self, call: NewCall) -> bool:
@@ -286,7 +284,7 @@ class TryInterceptor(Copier):
 
     def _question(self, call: NewCall, repeats: Sequence[EarlierCall]) -> AskApproval | None:
         about_pretending = self._question_about_pretending(call)
-        guarding = (earlier for earlier in repeats if earlier.guards and earlier.source not in self._dismissed)
+        guarding = [earlier for earlier in repeats if earlier.guards and earlier.source not in self._dismissed]
         labels = list(dict.fromkeys(earlier.label for earlier in guarding))[::-1]  # the newest first
         if labels:
             shown = ", ".join(labels[:_MOST_SHOWN])
@@ -297,13 +295,15 @@ class TryInterceptor(Copier):
                 reason += f" {about_pretending.reason}"
             elif call.kind != "model" and not self._root.batch:
                 reason += f" {_HOW_TO_PRETEND.format(name=call.name)}"
-            return AskApproval(reason)
+            _, name, _ = self.signature(call)
+            same_tool = tuple(earlier.source for earlier in guarding if earlier.signature[1] == name)
+            return AskApproval(reason, may_replace=same_tool)
         if about_pretending is not None:
             return about_pretending
         if self._ledger.veto is not None:
-            return AskApproval(_VETOES[self._ledger.veto])
+            return AskApproval(_VETOES[self._ledger.veto], may_replace=())
         if self._is_unedited and not self._progress.has_new_message:  # or an unedited Run All could place an order
-            return AskApproval(f"{EARLIER_TRY} did not make this call, and no function or message was edited since.")
+            return AskApproval(_UNEDITED, may_replace=())
         return None
 
     def _inner_call(self, call: NewCall) -> Decision | None:
@@ -346,7 +346,7 @@ class TryInterceptor(Copier):
 
 
 def already_called(calls: str) -> str:
-    return f"{EARLIER_TRY} has already called {calls}."
+    return f"An earlier try has already called {calls}."
 
 
 def _try_of(earlier: EarlierCall) -> int:

@@ -123,7 +123,10 @@ class SessionApprovals:
         code = CodeApproval(call.name, held=repetition is not None) if name in self._code_calls else None
         editable = as_steps.editable(call)
         unsafe = call.policy.replay == "unsafe"
-        answer = await self._steps.ask(id_, prompt, bool, repeats=repeats, editable=editable, code=code, unsafe=unsafe)
+        may_replace = repetition.may_replace if repetition else None
+        answer = await self._steps.ask(
+            id_, prompt, bool, repeats=repeats, may_replace=may_replace, editable=editable, code=code, unsafe=unsafe
+        )
         if verdict(answer.value) == "denied":
             return denial_text(answer)
         if question is None or verdict(answer.value) != "approved":
@@ -213,6 +216,5 @@ class SessionApprovals:
             return None
         approval = decision
         if call.policy.replay == "unsafe" and call.policy.on_unknown != "tell_model":
-            reason = decision.reason if decision else None
-            approval = await repetitions.approval_for(self._run, self._names, call, reason)
+            approval = await repetitions.approval_for(self._run, self._names, call, decision)
         return repetitions.with_unmatched(self._run, self._names.scope, call, approval)

@@ -15,7 +15,7 @@ from agentbook.book.commands import operations
 from agentbook.book.runtime.core import Core
 from agentbook.book.tries import OtherEffect, TryReuse, reuse_of, tries_among
 from agentbook.durable.calls.rereads import Checked, WhyNotRun, why_kept
-from agentbook.durable.journal.approval_requests import argument_lines, key_of_approval, name_in
+from agentbook.durable.journal.approval_requests import argument_lines, key_of_approval
 from agentbook.durable.journal.records import Question
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
@@ -24,7 +24,7 @@ from agentbook.history.exchanges import Exchanges, by_message, counterpart
 from agentbook.history.stored_calls import read_histories
 from agentbook.jetstream.client.connection import Connection
 from agentbook.reuse.earlier_runs import load_calls
-from agentbook.reuse.tries import EARLIER_TRY, already_called
+from agentbook.reuse.tries import already_called
 from agentbook.reuse.try_ledger import Ledger, code_of
 from agentbook.views import words
 from agentbook.views.run_head import AT_WORK
@@ -220,46 +220,22 @@ class _Comparer:
             key = key_of_approval(call.key)
             if call.status != "open" or key is None or not isinstance(question, Question):
                 continue
-            if EARLIER_TRY not in question.prompt or question.input is None:
+            if not question.may_replace or question.input is None:
                 continue
-            arguments = codec.plain(question.input)
-            tool = name_in(question.prompt)
-            siblings = [other for other in _last_requested(calls, call.run, tool) if other != arguments]
-            candidates = await self._replaceable(effects, tool, siblings)
-            for effect, earlier in candidates:
-                if earlier is None:
+            arguments = _arguments(codec.plain(question.input))
+            # Since the question was asked, an effect may have been dismissed, or matched by another call.
+            candidates = [effect for effect in effects if effect.source in question.may_replace]
+            for effect in candidates:
+                found = await self._source_call(effect.source)
+                if found is None:  # its try was purged
                     continue
-                changes = changes_between(_arguments(earlier.input), _arguments(arguments))
+                _, earlier = found
+                changes = changes_between(_arguments(earlier.input), arguments)
                 if key not in held or len(changes) <= len(held[key].changes):
                     maker = words.maker(effect.source, self._run.run)
                     result = _result_of(earlier) if len(candidates) == 1 else None
-                    held[key] = ArgumentDifference(tool, maker, already_called(effect.label), changes, result)
+                    held[key] = ArgumentDifference(earlier.name, maker, already_called(effect.label), changes, result)
         return held
-
-    async def _replaceable(
-        self, effects: Sequence[OtherEffect], tool: str, siblings: Sequence[JsonValue]
-    ) -> list[tuple[OtherEffect, Call | None]]:
-        """Return a tool's effects with their calls, which are None after a purge.
-
-        An `Agent` holds a whole reply, so an effect is still unmatched if a sibling of the held call equals it.
-        """
-        replaceable: list[tuple[OtherEffect, Call | None]] = []
-        for effect in effects:
-            if effect.label.partition("(")[0] == tool:
-                _, earlier = await self._source_call(effect.source) or (None, None)
-                if earlier is None or earlier.input not in siblings:
-                    replaceable.append((effect, earlier))
-        return replaceable
-
-
-def _last_requested(calls: Sequence[Call], run: str, tool: str) -> list[JsonValue]:
-    """Return the arguments of each call of a tool in a run's latest model reply."""
-    latest = next((call for call in reversed(calls) if call.kind == "model" and call.run == run), None)
-    match latest and latest.output:
-        case {"tool_calls": list(requested)}:
-            return [item.get("input") for item in requested if isinstance(item, dict) and item.get("name") == tool]
-        case _:
-            return []
 
 
 def _result_of(call: Call) -> codec.Encoded | None:

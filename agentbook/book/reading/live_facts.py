@@ -20,7 +20,7 @@ from agentbook.base.notices import printable, what_happened
 from agentbook.book.reading.interventions import with_warnings
 from agentbook.book.runtime.core import Core
 from agentbook.durable.calls.mismatches import SET_ORDER, why_abandoned
-from agentbook.durable.journal.approval_requests import read_arguments, without_warning
+from agentbook.durable.journal.approval_requests import name_in, read_arguments, without_warning
 from agentbook.durable.journal.payloads import is_blob
 from agentbook.durable.journal.records import Mismatch, Record
 from agentbook.durable.runs import inputs, storage
@@ -33,7 +33,6 @@ from agentbook.jetstream.client.connection import Connection
 from agentbook.reuse.earlier_runs import load_calls
 from agentbook.reuse.forks import FOR_REAL
 from agentbook.reuse.originals import Original
-from agentbook.reuse.tries import EARLIER_TRY
 from agentbook.views.untrusted_text import prose, visible
 from agentbook.views.words import HELD_BY_TRY, LARGE_INPUT, input_status, instant, still_waits
 
@@ -201,11 +200,11 @@ async def _approval_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
         unsafe=waiting.unsafe,
     )
     if run.fork is None:
-        if EARLIER_TRY in title:
+        if waiting.held_by_try:
             return replace(ask, detail=f"{HELD_BY_TRY} {ask.detail}".strip())
         return ask
     original = (await load_calls(connection, run.run, run.fork.calls, Original)).input_like(
-        waiting.subject, waiting.prompt
+        waiting.subject, name_in(waiting.prompt)
     )
     held = () if waiting.runs_code else views.forms.held_call(without_warning(title), arguments, original, FOR_REAL)
     return replace(ask, choices=(("Run it for real", "true"),), held=held)

@@ -31,6 +31,7 @@ class Hold:
         reason: what the call waits for. Views print it after "waiting for". It is stored, so redact it.
         signals: the questions, halts or sleeps that the run pauses for. They take precedence over `until`.
         needs_approval: True if the caller of a step must first ask the user, who is shown `reason`.
+        may_replace: as in the `Question` of that approval.
         error: what a step raises in place of `signals` where the run cannot pause.
         busy_key: the effect key that another call is using. The engine resumes a halted run when the key changes.
     """
@@ -39,6 +40,7 @@ class Hold:
     reason: str = ""
     signals: tuple[Paused, ...] = ()
     needs_approval: bool = False
+    may_replace: tuple[str, ...] | None = None
     error: Exception | None = None
     busy_key: BusyKey | None = None
 

@@ -706,6 +706,8 @@ class Question(_Named, frozen=True):
     Attributes:
         digest: for an approval, the digest of the call.
         repeats: for an approval, the keys of the earlier calls that this call may repeat.
+        may_replace: set if an earlier try is the reason for an approval. It lists the earlier calls of the same tool
+            that this call may replace, each as a `Call.source`, and may be empty.
         input: for an approval, the call's arguments. None if the answer can only be yes or no.
         parameters: for an approval, the JSON Schema of the arguments. None if they cannot be changed.
         code_tool: for an approval, the name of the tool if it runs code. The answer may then permit that tool.
@@ -722,6 +724,7 @@ class Question(_Named, frozen=True):
     schema_: JsonValue = Field(alias="schema")
     digest: str | None = None
     repeats: list[str] = Field(default_factory=list[str])
+    may_replace: list[str] | None = None
     input: JsonValue = None
     parameters: JsonValue = None
     code_tool: str | None = None

@@ -205,6 +205,7 @@ class NamedRecords:
         digest: str | None = None,
         metadata: Metadata | None = None,
         repeats: Sequence[str] = (),
+        may_replace: Sequence[str] | None = None,
         editable: Editable | None = None,
         code: CodeApproval | None = None,
         unsafe: bool = False,
@@ -218,7 +219,9 @@ class NamedRecords:
             if existing is not None:
                 return existing
             fields: dict[str, object] = {"id": id, "prompt": prompt, "schema": schema, **(metadata or {})}
-            fields |= _present(digest=digest, repeats=list(repeats) or None, unsafe=unsafe or None)
+            fields |= _present(
+                digest=digest, repeats=list(repeats) or None, may_replace=may_replace, unsafe=unsafe or None
+            )
             if editable is not None:
                 fields |= editable._asdict()
             if code is not None:

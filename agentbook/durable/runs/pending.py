@@ -81,6 +81,7 @@ class Waiting:
         without: for an ``error``, how the conversation can continue without the messages that may have caused it:
             the request ids for `Run.withdraw`, or ``stop`` for `Run.stop`. None if there are no such messages.
         warning: for an approval, the steers and stops of an earlier run that this run lacks, in words. Otherwise "".
+        held_by_try: True if the call needs an approval because of what an earlier try has or has not done.
     """
 
     kind: WaitingKind
@@ -105,6 +106,7 @@ class Waiting:
     unsafe: bool = False
     without: WithoutMessages | None = None
     warning: str = ""
+    held_by_try: bool = False
 
     @property
     def label(self) -> str:
@@ -363,6 +365,7 @@ def _question(run: str, question: Question) -> Waiting:
             parameters=question.parameters,
             runs_code=question.code_tool is not None,
             unsafe=question.unsafe,
+            held_by_try=question.may_replace is not None,
         )
     code = f"book.get({run!r}).answer({question.id!r}, …)"
     command = f"{_shell('answer', run, question.id)} VALUE"

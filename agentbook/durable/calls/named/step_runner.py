@@ -278,7 +278,7 @@ class StepRunner:
     async def _wait_out(self, call: StepCall, hold: Hold) -> None:
         """Wait until a held step should be tried again. Raise if the code can neither pause nor wait in place."""
         if hold.needs_approval:
-            await self._ask_approval(call, hold.reason)
+            await self._ask_approval(call, hold)
             return
         if hold.is_over:
             return
@@ -311,14 +311,17 @@ class StepRunner:
             notify(log, notice)
         await self._services.clock.wait_until(until)
 
-    async def _ask_approval(self, call: StepCall, reason: str) -> None:
+    async def _ask_approval(self, call: StepCall, hold: Hold) -> None:
         """Wait until the user has approved or denied a step."""
         name = call.name_for_user(self._services.prefix)
         self._checks.not_inside("a step that needs an approval, such as", name)
-        prompt = approval_prompt(name, named_arguments(call, self._journal.writer.redactor), reason)
+        prompt = approval_prompt(name, named_arguments(call, self._journal.writer.redactor), hold.reason)
         id_ = approval_id(step_key(self._place.run, self._place.step, call.name))
         offer = editable(call, self._journal.writer.redactor)
-        asking = self._waits.ask(id_, prompt, bool, raw=True, step=call, editable=offer, unsafe=call.replay == "unsafe")
+        unsafe = call.replay == "unsafe"
+        asking = self._waits.ask(
+            id_, prompt, bool, raw=True, step=call, editable=offer, unsafe=unsafe, may_replace=hold.may_replace
+        )
         answer = cast("Answer", await asking)
         # The prompt omits captured values. If they have changed since the answer, the step is held again.
         if self._steps.facts.questions[answer.id].digest == call.digest:
