@@ -128,13 +128,15 @@ async def _end(turn: Turn, error: BaseException) -> None:
     if isinstance(error, NotRecorded) and is_forced():  # it has its own advice, and no test resumes a run
         await turn.halt(error, cause, info)
         return
-    without = None
-    if not advice:
-        advice = _how_to_fix(turn, error, where or "")
-        without = await _without_messages(turn)
+    if advice:
+        await turn.halt(error, f"{cause}\n{advice}", info)
+        return
+    problem = f"{cause}\n{_how_to_fix(turn, error, where or '')}"
+    cause = f"{problem}\nThen {how_to_restart(turn.root)}."
+    without = await _without_messages(turn)
     if without:
-        advice += how_to_drop_messages(turn.run, without)
-    await turn.halt(error, f"{cause}\n{advice}", info, without)
+        cause += how_to_drop_messages(turn.run, without)
+    await turn.halt(error, cause, info, problem=problem, without=without)
 
 
 def _explain_journal_error(turn: Turn, error: JournalError) -> str:
@@ -146,11 +148,11 @@ def _explain_journal_error(turn: Turn, error: JournalError) -> str:
 
 def _how_to_fix(turn: Turn, error: BaseException, where: str) -> str:
     if any(EXPIRED_DEADLINE in getattr(inner, "__notes__", ()) for inner in (*errors_in(error), error.__cause__)):
-        return f"{EXPIRED_DEADLINE}\nThen {how_to_restart(turn.root)}."
+        return EXPIRED_DEADLINE
     # An agent keeps the functions that it was created with, so rerunning the fixed cell alone has no effect.
     is_agent_in_cell = turn.task.snapshot.what == "agent" and where.startswith("cell [")
     again = " (also rerun the cell with `Agent(…)`)" if is_agent_in_cell else ""
-    return f"Fix the error{again}. Completed calls are not repeated.\nThen {how_to_restart(turn.root)}."
+    return f"Fix the error{again}. Completed calls are not repeated."
 
 
 async def _without_messages(turn: Turn) -> WithoutMessages | None:

@@ -554,7 +554,13 @@ class Turn:
             await self.events.end(commit)
 
     async def halt(
-        self, raised: BaseException, cause: str, error: ErrorInfo | None = None, without: WithoutMessages | None = None
+        self,
+        raised: BaseException,
+        cause: str,
+        error: ErrorInfo | None = None,
+        *,
+        problem: str | None = None,
+        without: WithoutMessages | None = None,
     ) -> None:
         """Halt the run without using up an attempt. `cause` is the explanation for the user.
 
@@ -571,7 +577,8 @@ class Turn:
                 self.task.request, "step.paused", reason="parked", cause=cause, error=error
             )
         else:
-            await self.events.end(await journal.pause("parked", cause=cause, error=error, without=without))
+            pause = await journal.pause("parked", cause=cause, error=error, problem=problem, without=without)
+            await self.events.end(pause)
 
     async def abort(self, error: ErrorInfo | None = None) -> None:
         error = self.task.undoing or error

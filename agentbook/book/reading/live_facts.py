@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, cast
 from pydantic import JsonValue
 
 from agentbook import views
+from agentbook.agents.worker.restart_advice import how_to_restart
 from agentbook.base.codec import schemas
-from agentbook.base.halt_messages import AGENT_OF_FIRST_RELEASE, dropped_messages, how_to_drop_messages, how_to_resume
+from agentbook.base.halt_messages import AGENT_OF_FIRST_RELEASE, dropped_messages
 from agentbook.base.notices import printable, what_happened
 from agentbook.book.reading.interventions import with_warnings
 from agentbook.book.runtime.core import Core
@@ -250,16 +251,13 @@ async def _ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> As
             return ask(f"{name} is suspended until you resume it.", cause)
         case "error":
             title = prose(waiting.error) or f"{name} cannot continue."
-            # The stored advice is code; here there is a button.
-            cause = waiting.cause
-            for in_notebook in (False, True):
-                cause = cause.replace(how_to_resume(waiting.run, in_notebook=in_notebook), "resume the run")
+            if waiting.problem:  # the cause names commands, for which the card has buttons
+                cause = prose(f"{waiting.problem}\nThen {how_to_restart(run, 'resume the run')}.", 2_000)
             choices = ()
             if waiting.without:
-                cause = cause.removesuffix(how_to_drop_messages(waiting.run, waiting.without))
                 command = "stop" if waiting.without == "stop" else "withdraw_and_resume"
                 choices = ((f"Continue without {dropped_messages(waiting.without)}", command),)
-            return ask(title, prose(cause, 2_000), choices, since=waiting.since)
+            return ask(title, cause, choices, since=waiting.since)
 
 
 def _choices(schema: JsonValue) -> tuple[tuple[str, str], ...]:

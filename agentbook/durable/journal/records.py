@@ -825,6 +825,7 @@ class Pause(Envelope, frozen=True):
     Attributes:
         over: the limit that was reached.
         error: the exception from user code.
+        problem: for an `error`, the `cause` without its commands. A view with buttons words that advice itself.
         without: how the conversation can continue without the messages that may have caused `error`.
     """
 
@@ -837,6 +838,7 @@ class Pause(Envelope, frozen=True):
     mismatch: Mismatch | None = None
     busy_key: BusyKey | None = None
     error: ErrorInfo | None = None
+    problem: str | None = None
     without: WithoutMessages | None = None
     head: int
 

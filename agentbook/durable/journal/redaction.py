@@ -75,7 +75,7 @@ _STRUCTURAL_FIELDS = frozenset(
 _CODEC_FIELDS = frozenset({TAG, "class", "kind", "zone", "dtype", "unset", "factory", TYPES})
 """Structural fields of a serialized value."""
 
-_ERROR_FIELDS = frozenset({"error", "raised", "cause", "interrupted"})
+_ERROR_FIELDS = frozenset({"error", "raised", "cause", "problem", "interrupted"})
 _ENDING_FIELDS = _ERROR_FIELDS | {"output"}
 
 _DATA_URL = re.compile(r"data:[^,]{0,200};base64,")

@@ -69,6 +69,7 @@ class Waiting:
         key: the idempotency key that the halted call passed to other services.
         cause: the reason for the halt.
         error: the exception and its location, if the run's own code raised one.
+        problem: for such an exception, the `cause` without the commands with which to continue. Otherwise "".
         until: the deadline of a question or approval (RFC 3339), or "" if there is none.
         code: a template of the Python call that handles the item.
         command: the equivalent shell command.
@@ -107,6 +108,7 @@ class Waiting:
     without: WithoutMessages | None = None
     warning: str = ""
     held_by_try: bool = False
+    problem: str = ""
 
     @property
     def label(self) -> str:
@@ -314,7 +316,7 @@ async def _halt_of(connection: Connection, run: RunSnapshot) -> Waiting | None:
     if closed.over is not None:
         return _limit_halt(run, closed.over.bound, since)
     error = "" if closed.error is None else describe_origin(closed.error)
-    return replace(item, error=error, mismatch=closed.mismatch, without=closed.without)
+    return replace(item, error=error, problem=closed.problem or "", mismatch=closed.mismatch, without=closed.without)
 
 
 def _limit_halt(run: RunSnapshot, bound: str, since: str) -> Waiting:

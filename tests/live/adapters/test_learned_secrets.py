@@ -24,6 +24,7 @@ from agentbook import (
     RunHalted,
     ScriptedModel,
     ToolCall,
+    handler,
     journaled,
     journaled_tools,
     tool,
@@ -159,6 +160,20 @@ def test_a_quoted_key_is_not_stored_by_the_run_around_the_block(book, provider, 
         run.wait()
     text = visible(run, tmp_path)
     assert ("«redacted: key»" in text, ACCOUNT in text) == (True, False)
+
+
+def test_a_halt_does_not_store_a_key_that_the_error_of_a_block_quotes(book, provider, tmp_path):
+    @handler("support")
+    async def support(task):
+        await task.journal()  # so that the halt is a record
+        async with journaled("inner"):
+            await asyncio.to_thread(ask, provider, params={"key": ACCOUNT})
+            raise ValueError(ACCOUNT)
+
+    run = book.start(support)
+    with pytest.raises(RunHalted):
+        run.wait()
+    assert ACCOUNT not in visible(run, tmp_path)
 
 
 def test_a_block_redacts_only_its_own_logs_and_tools(book, provider, caplog, tmp_path):

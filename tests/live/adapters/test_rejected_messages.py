@@ -130,6 +130,7 @@ def test_the_button_withdraws_exactly_the_messages_that_the_halt_names(new_book)
     states = {item.request_id: item.state for item in run.inputs()}
     assert [name for name, state in states.items() if state == "withdrawn"] == ["first", "second"]
     assert (label, "withdraw" in ask.detail) == ("Continue without these 2 messages", False)
+    assert ask.detail.endswith("Completed calls are not repeated.\nThen resume the run.")
     assert "book.get('r').withdraw('first'), .withdraw('second'), then resume" in str(halt.value)
     assert run.wait(DEADLINE) == "Reply 1."
     with pytest.raises(OperationRejected, match="no longer halted"):

@@ -385,11 +385,14 @@ class TurnJournal:
         wait: Wait | None = None,
         cause: str | None = None,
         error: ErrorInfo | None = None,
+        problem: str | None = None,
         without: WithoutMessages | None = None,
     ) -> Pause:
         """Pause within the turn. The pause is the holder's last record."""
         head = self.writer.fold.head or 0
         pause = Pause(reason=reason, wait=wait, subjects=[], cause=cause, error=error, head=head)
+        if problem:
+            pause = pause.model_copy(update={"problem": problem})
         if without:
             pause = pause.model_copy(update={"without": without})
         return await self._pause(pause)
