@@ -295,6 +295,16 @@ def test_a_job_for_each_order_names_its_run_in_every_magic_and_repeats_nothing(s
     assert "not found" in kernel.execute("%followup order-{order} pay", allow_stdin=False).text
 
 
+def test_a_job_fails_if_its_try_holds_an_effect(session):
+    name = f"job{session.number}"
+    session.kernel.execute("del __vsc_ipynb_file__")
+    for order in (41, 42):
+        session.kernel.execute(f"{order=}")
+        cell = session.kernel.execute("%%turn clerk --wait\npay {order}", allow_stdin=False, cellId=name)
+    assert "An earlier try has already called pay" in cell.errors[0]
+    assert session.paid == ["pay 41: pay 41"]
+
+
 @pytest.fixture
 def visitors(tmp_path, setup_cell):
     kernels = [Kernel(tmp_path, VOILA_BASE_URL="/", AGENTBOOK_VISITOR_RIGHT="run").start() for _ in range(2)]
