@@ -24,7 +24,7 @@ class LoadedRunWidget(LiveWidget):
         html = render_html(self._card.chat, {"timeline": timeline.table_html()}, has_cell=False)
         return {"text/html": html, "text/plain": str(timeline)}
 
-    def _on_message(self, _: object, message: dict[str, object], __: object) -> None:
+    def _on_message(self, message: dict[str, object]) -> None:
         request = str(message.get("id"))
         self.send({"type": "heard", "id": request})
         try:

@@ -101,8 +101,12 @@ _NO_SCRIPT = guarded(
 _RELOAD = guarded("<p>This is a static copy. If the live view does not replace it in a moment, reload the page.</p>")
 
 _drawings: dict[asyncio.Task[None], RunViews] = {}
+"""The tasks that are drawing a graph for a static copy, each with the views of its run."""
+_views: WeakKeyDictionary[Book, dict[str, RunViews]] = WeakKeyDictionary()
+"""The followers of single runs, by book and run id. All cards of a run share one."""
 _live: WeakKeyDictionary[Book, LiveRuns] = WeakKeyDictionary()
-_users = Counter[RunViews | LiveRuns]()
+"""The follower of each book's list of runs, which its dashboards share."""
+_widgets_using = Counter[RunViews | LiveRuns]()
 """How many open widgets share each follower. The last one closes it."""
 _sharing = threading.Lock()
 
@@ -112,7 +116,7 @@ cell_listeners.append(cards_of_cell.clear)
 
 
 class _Script:
-    """Whether the front end can load the widgets' scripts. A script that has loaded sends a message."""
+    """Tracks whether the front end can load the widgets' scripts. A script that has loaded sends a message."""
 
     def __init__(self) -> None:
         self.has_loaded: bool | None = None
@@ -129,7 +133,7 @@ class _Script:
     def note(self, *, has_loaded: bool) -> None:
         was_missing = self.has_loaded is False
         self.has_loaded = has_loaded
-        if was_missing or not has_loaded:
+        if was_missing or not has_loaded:  # the static copies gain or lose the notice `_NO_SCRIPT`
             for widget in _widgets():
                 widget.save_again()
 
@@ -176,13 +180,13 @@ class LiveWidget(anywidget.AnyWidget):
         may = " ".join(OF_VISITOR[self._right])
         super().__init__(**sources, _dom_classes=NO_TYPESETTING, run=shown_id, key=key, may=may, model_id=key)
         self._handle = handle
-        self._cell = copy_context()
+        self._cell_context = copy_context()
         self._saved: Mapping[str, object] = {}
         self._saving = threading.Lock()
         self._place = 0
         self._text_in_output: object = None  # of the static copy, in a front end that loses updates
-        self._greeted = asyncio.Event()
-        self._copies: dict[object, object] = {}
+        self._script_replied = asyncio.Event()
+        self._first_by_token: dict[object, object] = {}
         self.on_msg(lambda _, message, __: self.receive(message))
         front_end.widgets[key] = self
         protect_cell_endings()
@@ -214,7 +218,7 @@ class LiveWidget(anywidget.AnyWidget):
         """Keep a follower open for as long as this widget. The caller holds `_sharing`."""
         if follower not in self._followers:
             self._followers.add(follower)
-            _users[follower] += 1
+            _widgets_using[follower] += 1
 
     def _start(self, work: Coroutine[Any, Any, None], message: dict[str, object]) -> None:
         """Do the work that `message` asks for on the service loop, and report its error to the view."""
@@ -238,13 +242,14 @@ class LiveWidget(anywidget.AnyWidget):
         return self._handle._repr_mimebundle_()
 
     def _expect_script(self) -> bool:
-        """Start to wait for a script, and return True, unless one has loaded. A program loads none anyway."""
+        """Start waiting for the first sign of a script, if none has loaded yet. Return whether the wait has started."""
         if _script.has_loaded or not _is_kernel():
             return False
         cell = front_end.KernelCell()
-        if cell.allows_input:
-            self._service.submit(_script.expect(cell)).add_done_callback(report)
-        return cell.allows_input
+        if not cell.allows_input:  # a program executes the notebook, and never loads a script
+            return False
+        self._service.submit(_script.expect(cell)).add_done_callback(report)
+        return True
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, object]:
         shown = super()._repr_mimebundle_()
@@ -268,7 +273,7 @@ class LiveWidget(anywidget.AnyWidget):
         with self._saving:
             self._display_copy(saved, self.saves)
         # Updates go to the cell named by the context, and the task that follows the run may predate this cell.
-        self._cell = copy_context()
+        self._cell_context = copy_context()
 
     def save(self, saved: Mapping[str, object]) -> None:
         """Update the static copy of the widget, which is what a saved notebook shows."""
@@ -279,7 +284,7 @@ class LiveWidget(anywidget.AnyWidget):
             return
         with self._saving:
             self._saved = saved
-            self._update_output(self._marked(self.saves + 1, self._place))
+            self._update_output(self._copy_with_markers(self.saves + 1, self._place))
             self.saves += 1  # a reloaded page ignores the update, and then requests the copy (`keepSaved` in shell.js)
 
     def save_again(self) -> None:
@@ -303,13 +308,14 @@ class LiveWidget(anywidget.AnyWidget):
     def _display_copy(self, saved: Mapping[str, object], number: int) -> None:
         self._saved = saved
         self._text_in_output = saved["text/plain"]
-        display(self._marked(number, self._place), raw=True, display_id=f"{self.key}-{self._place}")
+        display(self._copy_with_markers(number, self._place), raw=True, display_id=f"{self.key}-{self._place}")
 
     def _update_output(self, bundle: Mapping[str, object]) -> None:
         if _is_kernel():  # a terminal would print it, into whatever the user is typing
-            self._cell.run(display, bundle, raw=True, display_id=f"{self.key}-{self._place}", update=True)
+            self._cell_context.run(display, bundle, raw=True, display_id=f"{self.key}-{self._place}", update=True)
 
-    def _marked(self, number: int, place: int) -> dict[str, object]:
+    def _copy_with_markers(self, number: int, place: int) -> dict[str, object]:
+        """Return the static copy with the classes by which shell.js finds it, and sees whether it is outdated."""
         own = f"agentbook-of-{self.key}"
         style = _IN_JUPYTERLAB
         if place:  # the update that empties the previous output may be lost
@@ -339,9 +345,12 @@ class LiveWidget(anywidget.AnyWidget):
         if message.get("type") == "no_assets":
             self._on_service_loop(self._inline_assets)
             return
+        # During a prompt, a message arrives on two channels, with one token. Each channel has its own thread, so
+        # `setdefault` decides atomically which copy is the first.
         token = message.pop("copy", None)
-        if token is None or self._copies.setdefault(token, message) is message:
-            self._on_message(self, message, None)
+        is_first = token is None or self._first_by_token.setdefault(token, message) is message
+        if is_first:
+            self._on_message(message)
 
     def _check_visitor(self, message: Mapping[str, object]) -> None:
         check_visitor(self._right, str(message.get("type")))
@@ -360,11 +369,11 @@ class LiveWidget(anywidget.AnyWidget):
             self._css = self.assets.style
             self._esm = self.assets.script
 
-    def _on_message(self, _: object, message: dict[str, object], __: object) -> None:
+    def _on_message(self, message: dict[str, object]) -> None:
         # The kernel may call this on any thread.
         if message.get("type") == "here":
             with suppress(RuntimeError):  # the book is closed
-                self._service.loop.call_soon_threadsafe(self._greeted.set)
+                self._service.loop.call_soon_threadsafe(self._script_replied.set)
             return
         if message.get("type") == "saved":
             self._start(self._send_saved(int(str(message.get("place", 0)))), message)
@@ -372,7 +381,7 @@ class LiveWidget(anywidget.AnyWidget):
             self._start(self._answer(message), message)
 
     async def _send_saved(self, place: int) -> None:
-        self.send({"type": "saved", "part": "saved", "data": self._marked(self.saves, place)})
+        self.send({"type": "saved", "part": "saved", "data": self._copy_with_markers(self.saves, place)})
 
     async def _answer(self, message: dict[str, object]) -> None:
         """Handle a front-end message on the service loop."""
@@ -432,19 +441,18 @@ class CardWidget(LiveWidget):
         self._displayed = False
         self._first_save: Future[None] | None = None
         self._next_save: asyncio.TimerHandle | None = None
-        self._held_back: object = None  # the request id of the message that got a warning
+        self._warned_request: object = None  # the request id of the message that got a warning
         self._drawing = asyncio.Lock()
         self._tabs: _SavedTabs | None = None
-        self._inactive_state: object = None  # of the static copy, unless that has yet to get its tabs
-        self._presenter = None
+        self._inactive_state: object = None  # what the static copy shows; None while it still lacks its tabs
         self._messages: dict[str, str | None] = {}  # the exchange that the card has shown of each run
         self._forks: dict[str, str] = {}  # the latest fork that the card has made of each run
-        self._running_again = asyncio.Lock()
-        self._run_again: tuple[str, str] | None = None  # the call or the message, and the try that it has started
+        self._starting_try = asyncio.Lock()
+        self._last_new_try: tuple[str, str] | None = None  # the call or the message, and the try that it has started
         if isinstance(card, Book):
             return
         self._present(card)
-        self._made = timestamp(card.run.book.core.connection.clock.now())
+        self._created_at = timestamp(card.run.book.core.connection.clock.now())
         self._start(self._open(), {})
 
     def __repr__(self) -> str:
@@ -496,7 +504,8 @@ class CardWidget(LiveWidget):
             self._service.call(self._views.read_now)
             publish(self._static())
         self._displayed = True
-        # Tools that execute notebooks drop the updates of a cell that has ended. But no tab can load until it has.
+        # Programs that execute notebooks drop the updates of a cell that has ended, so draw an idle run's graph now.
+        # For a long run that would keep the cell busy, and its live tabs cannot load until the cell has ended.
         is_long = len(self._views.live.records) > _LONG_RUN
         if self._frame().tone != "busy" and (self._card.tab == "graph" or not is_long):
             self._service.call(self._save_with_graph)
@@ -518,7 +527,7 @@ class CardWidget(LiveWidget):
 
     def ping(self, heard: asyncio.Event) -> None:
         """Set `heard` once the card's script has loaded and the kernel reads its messages, which may be never."""
-        self._greeted = heard
+        self._script_replied = heard
         self.send({"type": "ping", "part": "shell"})
 
     def _keep_saved(self) -> Future[None]:
@@ -557,7 +566,10 @@ class CardWidget(LiveWidget):
         return not (self._saves_only_chat or is_terminal or self._final_tabs())
 
     def _final_tabs(self) -> _SavedTabs | None:
-        """Return the tabs that a conversation's chat keeps. Rendering them for each answer would cost ever more."""
+        """Return the saved tabs if they are no longer updated, or else None.
+
+        A conversation keeps the tabs of an earlier answer, because rendering them takes longer with each message.
+        """
         tabs = self._tabs
         if tabs is None or not tabs.is_answered or self._card.tab != "chat":
             return None
@@ -606,7 +618,7 @@ class CardWidget(LiveWidget):
         last = next((event.at for event in events if event), None)
         if frame.summary == words.CONTINUED:
             frame = replace(frame, ended=last)  # whatever the run does later
-        frame = for_execution(frame, card.found, self._made, tab=card.tab, checked=card.checked, last=last)
+        frame = for_execution(frame, card.found, self._created_at, tab=card.tab, checked=card.checked, last=last)
         is_newest = frame.tries is None or frame.tries.newest == card.run.id
         may_update = self._right == "run" and is_newest and frame.is_finished
         return replace(frame, update=may_update and frame.reads is not None and frame.reads.may_be_outdated)
@@ -656,8 +668,8 @@ class CardWidget(LiveWidget):
             comparison = await compare_with_other(run, self._frame(), self._card.message)
             reply["comparison"] = comparison._repr_html_()
         elif kind == "export":
-            report = self._export_progress(words.percentage)
-            page = await asyncio.to_thread(lambda: card_file.render(run._read_only_card(), report))
+            progress = self._export_progress(words.percentage)
+            page = await asyncio.to_thread(lambda: card_file.render(run._read_only_card(), progress))
             reply |= {"name": f"{first_try(run.id)}.html", "text": page.decode()}
         elif kind in ("edit", "fork"):
             reply = await edit_or_fork(run, message)
@@ -672,10 +684,13 @@ class CardWidget(LiveWidget):
         self.send(reply)
 
     async def _warn_of_outdated_tools(self, request: object) -> None:
-        """Refuse a message once. A Python warning has no cell to appear in, and would come too late to stop a call."""
+        """Refuse a message once if the agent has outdated tools. The user can send the same request again.
+
+        A Python warning would have no cell to appear in, and would come too late to stop a call.
+        """
         outdated = await asyncio.to_thread(_outdated_tools_of, self._card.run)
-        if outdated and request != self._held_back:
-            self._held_back = request
+        if outdated and request != self._warned_request:
+            self._warned_request = request
             raise UsageError(
                 f"Not sent: the agent still uses the old definition of {', '.join(outdated)}. Run the cell that "
                 "creates the agent, or send the message again to keep the old definition."
@@ -699,12 +714,12 @@ class CardWidget(LiveWidget):
 
     async def _try_again(self, at: str, *, reread: bool) -> None:
         """Start a try as `Starter.start_again` does, and show it. A repeated request starts no other."""
-        async with self._running_again:
+        async with self._starting_try:
             run = self._card.run
-            if self._run_again == (at, run.id):
+            if self._last_new_try == (at, run.id):
                 return
             started = await asyncio.to_thread(_start_again, run, at, reread=reread)
-            self._run_again = (at, started.id)
+            self._last_new_try = (at, started.id)
             await asyncio.to_thread(conversations.follow_try, started)
             await self._switch_to(replace(self._card, run=started, found="new", checked=None))
 
@@ -715,16 +730,13 @@ class CardWidget(LiveWidget):
         if previous is not None:
             previous.close()
         if previous is None or card.run.id != self._card.run.id:
-            self._made = timestamp(card.run.book.core.connection.clock.now())
+            self._created_at = timestamp(card.run.book.core.connection.clock.now())
         self._present(card)
         await self._views.read_now()
         await self._open()
         if self._displayed:
             self.save(self._static())
             self._keep_saved()
-
-
-_views: WeakKeyDictionary[Book, dict[str, RunViews]] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True)
@@ -806,6 +818,7 @@ def _placeholder(run: str) -> dict[str, object]:
 
 
 async def _until_drawn(run: Run, idle: Coroutine[Any, Any, None]) -> None:
+    """Wait for `idle`, and then until the graphs of the run's static copies are drawn."""
     await idle
     shown = _views.get(run.book, {}).get(run.id)
     tasks = [task for task, views in _drawings.copy().items() if views is shown]
@@ -873,10 +886,10 @@ def _views_of(run: Run) -> RunViews:
 
 
 def _release_follower(follower: RunViews | LiveRuns) -> None:
-    _users[follower] -= 1
-    if _users[follower]:
+    _widgets_using[follower] -= 1
+    if _widgets_using[follower]:
         return
-    del _users[follower]
+    del _widgets_using[follower]
     follower.close()
     if isinstance(follower, RunViews):
         del _views[follower.live.book][follower.live.run]
