@@ -14,13 +14,14 @@ from typing import TYPE_CHECKING, cast
 from pydantic import JsonValue
 
 from agentbook import views
+from agentbook.agents.worker.restart_advice import how_to_restart
 from agentbook.base.codec import schemas
-from agentbook.base.halt_messages import AGENT_OF_FIRST_RELEASE, dropped_messages, how_to_drop_messages, how_to_resume
+from agentbook.base.halt_messages import AGENT_OF_FIRST_RELEASE, dropped_messages
 from agentbook.base.notices import printable, what_happened
 from agentbook.book.reading.interventions import with_warnings
 from agentbook.book.runtime.core import Core
 from agentbook.durable.calls.mismatches import SET_ORDER, why_abandoned
-from agentbook.durable.journal.approval_requests import read_arguments, without_warning
+from agentbook.durable.journal.approval_requests import name_in, read_arguments, without_warning
 from agentbook.durable.journal.payloads import is_blob
 from agentbook.durable.journal.records import Mismatch, Record
 from agentbook.durable.runs import inputs, storage
@@ -33,7 +34,6 @@ from agentbook.jetstream.client.connection import Connection
 from agentbook.reuse.earlier_runs import load_calls
 from agentbook.reuse.forks import FOR_REAL
 from agentbook.reuse.originals import Original
-from agentbook.reuse.tries import EARLIER_TRY
 from agentbook.views.untrusted_text import prose, visible
 from agentbook.views.words import HELD_BY_TRY, LARGE_INPUT, input_status, instant, still_waits
 
@@ -201,11 +201,11 @@ async def _approval_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
         unsafe=waiting.unsafe,
     )
     if run.fork is None:
-        if EARLIER_TRY in title:
+        if waiting.held_by_try:
             return replace(ask, detail=f"{HELD_BY_TRY} {ask.detail}".strip())
         return ask
     original = (await load_calls(connection, run.run, run.fork.calls, Original)).input_like(
-        waiting.subject, waiting.prompt
+        waiting.subject, name_in(waiting.prompt)
     )
     held = () if waiting.runs_code else views.forms.held_call(without_warning(title), arguments, original, FOR_REAL)
     return replace(ask, choices=(("Run it for real", "true"),), held=held)
@@ -251,16 +251,13 @@ async def _ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> As
             return ask(f"{name} is suspended until you resume it.", cause)
         case "error":
             title = prose(waiting.error) or f"{name} cannot continue."
-            # The stored advice is code; here there is a button.
-            cause = waiting.cause
-            for in_notebook in (False, True):
-                cause = cause.replace(how_to_resume(waiting.run, in_notebook=in_notebook), "resume the run")
+            if waiting.problem:  # the cause names commands, for which the card has buttons
+                cause = prose(f"{waiting.problem}\nThen {how_to_restart(run, 'resume the run')}.", 2_000)
             choices = ()
             if waiting.without:
-                cause = cause.removesuffix(how_to_drop_messages(waiting.run, waiting.without))
                 command = "stop" if waiting.without == "stop" else "withdraw_and_resume"
                 choices = ((f"Continue without {dropped_messages(waiting.without)}", command),)
-            return ask(title, prose(cause, 2_000), choices, since=waiting.since)
+            return ask(title, cause, choices, since=waiting.since)
 
 
 def _choices(schema: JsonValue) -> tuple[tuple[str, str], ...]:

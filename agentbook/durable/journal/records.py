@@ -165,12 +165,14 @@ class CallReport:
     Attributes:
         printed: the call's text output. Replay ignores it.
         shown: the values that the call has displayed. Replay ignores them.
+        remark: what agentbook tells the user about the call, such as a restart of its kernel. Replay ignores it.
         changed: what the call has changed in its run's state. A step that raises an error changes nothing.
         kept: set if a read gave another outcome than in an earlier try, and the record has that earlier one.
     """
 
     printed: str = ""
     shown: JsonValue = None
+    remark: str = ""
     changed: Changes | None = None
     kept: Finding | None = None
 
@@ -704,6 +706,8 @@ class Question(_Named, frozen=True):
     Attributes:
         digest: for an approval, the digest of the call.
         repeats: for an approval, the keys of the earlier calls that this call may repeat.
+        may_replace: set if an earlier try is the reason for an approval. It lists the earlier calls of the same tool
+            that this call may replace, each as a `Call.source`, and may be empty.
         input: for an approval, the call's arguments. None if the answer can only be yes or no.
         parameters: for an approval, the JSON Schema of the arguments. None if they cannot be changed.
         code_tool: for an approval, the name of the tool if it runs code. The answer may then permit that tool.
@@ -720,6 +724,7 @@ class Question(_Named, frozen=True):
     schema_: JsonValue = Field(alias="schema")
     digest: str | None = None
     repeats: list[str] = Field(default_factory=list[str])
+    may_replace: list[str] | None = None
     input: JsonValue = None
     parameters: JsonValue = None
     code_tool: str | None = None
@@ -820,6 +825,7 @@ class Pause(Envelope, frozen=True):
     Attributes:
         over: the limit that was reached.
         error: the exception from user code.
+        problem: for an `error`, the `cause` without its commands. A view with buttons words that advice itself.
         without: how the conversation can continue without the messages that may have caused `error`.
     """
 
@@ -832,6 +838,7 @@ class Pause(Envelope, frozen=True):
     mismatch: Mismatch | None = None
     busy_key: BusyKey | None = None
     error: ErrorInfo | None = None
+    problem: str | None = None
     without: WithoutMessages | None = None
     head: int
 

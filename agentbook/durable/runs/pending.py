@@ -69,6 +69,7 @@ class Waiting:
         key: the idempotency key that the halted call passed to other services.
         cause: the reason for the halt.
         error: the exception and its location, if the run's own code raised one.
+        problem: for such an exception, the `cause` without the commands with which to continue. Otherwise "".
         until: the deadline of a question or approval (RFC 3339), or "" if there is none.
         code: a template of the Python call that handles the item.
         command: the equivalent shell command.
@@ -81,6 +82,7 @@ class Waiting:
         without: for an ``error``, how the conversation can continue without the messages that may have caused it:
             the request ids for `Run.withdraw`, or ``stop`` for `Run.stop`. None if there are no such messages.
         warning: for an approval, the steers and stops of an earlier run that this run lacks, in words. Otherwise "".
+        held_by_try: True if the call needs an approval because of what an earlier try has or has not done.
     """
 
     kind: WaitingKind
@@ -105,6 +107,8 @@ class Waiting:
     unsafe: bool = False
     without: WithoutMessages | None = None
     warning: str = ""
+    held_by_try: bool = False
+    problem: str = ""
 
     @property
     def label(self) -> str:
@@ -312,7 +316,7 @@ async def _halt_of(connection: Connection, run: RunSnapshot) -> Waiting | None:
     if closed.over is not None:
         return _limit_halt(run, closed.over.bound, since)
     error = "" if closed.error is None else describe_origin(closed.error)
-    return replace(item, error=error, mismatch=closed.mismatch, without=closed.without)
+    return replace(item, error=error, problem=closed.problem or "", mismatch=closed.mismatch, without=closed.without)
 
 
 def _limit_halt(run: RunSnapshot, bound: str, since: str) -> Waiting:
@@ -363,6 +367,7 @@ def _question(run: str, question: Question) -> Waiting:
             parameters=question.parameters,
             runs_code=question.code_tool is not None,
             unsafe=question.unsafe,
+            held_by_try=question.may_replace is not None,
         )
     code = f"book.get({run!r}).answer({question.id!r}, …)"
     command = f"{_shell('answer', run, question.id)} VALUE"
