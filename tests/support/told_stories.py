@@ -9,6 +9,7 @@ from agentbook.views.words import ORIGINS, duration
 from support.drawn_graphs import whole_drawing
 
 _WORK = ("model", "tool", "step")
+_EXECUTED = ("●", "↻", "✕ failed")
 _SIGNS = "".join({word.sign for word in ORIGINS.values()})
 _ORIGIN = re.compile(f"[{re.escape(_SIGNS)}] ({'|'.join(sorted(ORIGINS, key=len, reverse=True))})")
 # The graph does not mark an ordinary call, and knows that a fence has interrupted what had waited before.
@@ -106,14 +107,14 @@ def _graph_disagreements(drawing, timeline, calls):
     for row in (row for row in rows if row["position"] in work):
         labels = defaultdict(str)
         # The node of a long replay cannot stand for a call in the process that has executed it.
-        executors = {int(process) for process, cell in row["processes"].items() if cell.startswith(("●", "↻"))}
+        executors = {int(process) for process, cell in row["processes"].items() if cell.startswith(_EXECUTED)}
         for node, label in drawing.labels.items():
             may_include = label.startswith("↺") and drawing.processes[node] not in executors
             if drawing.positions[node] == row["position"] or may_include:
                 labels[drawing.processes[node]] += label
         for process, cell in row["processes"].items():
             label = labels[int(process)] or labels[None]
-            origin = _ORIGIN.match(cell)[1].replace(" ", "")
+            origin = "failed" if cell == "✕ failed" else _ORIGIN.match(cell)[1].replace(" ", "")
             pattern = _IN_GRAPH.get(origin, origin)
             if not re.search("." if labels[None] else pattern, label):  # without frames, replays are not drawn
                 yield f"{row['position']} is {cell!r} in process {process}, but the graph has {label!r}"

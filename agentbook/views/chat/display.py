@@ -421,13 +421,12 @@ def _called(placed: PlacedEntry) -> str:
         called += f' <span class="ab-tally">{plural(placed.inside, "call")}</span>'
     row = f'<bdi class="ab-position">{escape(entry.label)}</bdi> <span class="ab-called">{called}</span>'
 
-    how = entry.note or ""
-    if entry.past:
-        how = words.joined(how, words.FROM_FAILED_ATTEMPT)
+    marks = (f'<span class="ab-{tone}">{escape(text)}</span>' for text, tone in entry.marks)
+    how = words.joined(escape(entry.note), *marks, words.FROM_FAILED_ATTEMPT if entry.past else "")
     if how:
         row += '<span class="ab-spoken"> · </span>'
     meaning = words.ORIGINS[entry.origin or "ran"].meaning
-    row += f'<span class="ab-how ab-{entry.tone}" title="{escape(meaning)}">{escape(how)}</span>'
+    row += f'<span class="ab-how ab-{entry.tone}" title="{escape(meaning)}">{how}</span>'
     error = entry.error
     if error and entry.listings:  # the whole traceback follows the code
         error = _without_traceback(error) if placed.is_finished else None
@@ -494,15 +493,16 @@ def render_text(chat: Chat) -> str:
 
 def _text_entry(entry: Entry) -> Iterator[str]:
     past = f" · {words.FROM_FAILED_ATTEMPT}" if entry.past else ""
+    marks = [mark.text for mark in entry.marks]
     match entry.kind:
         case "call":
             title = f"  {entry.label} {entry.who}"
             if entry.declared:
                 title += f" {entry.declared}"
-            yield words.joined(title, entry.note) + past
+            yield words.joined(title, entry.note, *marks) + past
             yield from (f"      {line}" for line in _text_call(entry))
         case "model" if entry.panel:
-            yield words.joined(f"  {entry.label} model", entry.did, entry.note) + past
+            yield words.joined(f"  {entry.label} {entry.call}", entry.did, entry.note, *marks) + past
             yield from (f"      {line}" for line in model_activity.lines(entry.panel.call.events[-1].activity))
         case "note" | "handover":
             yield f"── {words.joined(entry.text, entry.note)}{past}".replace("\n", "\n    │ ")

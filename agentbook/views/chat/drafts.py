@@ -25,6 +25,7 @@ from agentbook.history.reply_formats import ProviderCall, Reasoning
 from agentbook.history.run_history import History
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.views import markdown, model_activity, values, words
+from agentbook.views.call_words import RUNNING
 from agentbook.views.chat.types import Draft
 from agentbook.views.untrusted_text import prose, visible
 
@@ -275,7 +276,7 @@ def _html_row(call: InFlight) -> str:
         called += f' <bdi class="ab-gist ab-did">{escape(call.doing)}</bdi>'
     row = (
         f'<bdi class="ab-position">{escape(visible(call.position)) if is_model else ""}</bdi> '
-        f'<span class="ab-called">{called}</span> <span class="ab-how ab-running">⋯ running</span>'
+        f'<span class="ab-called">{called}</span> <span class="ab-how ab-running">{RUNNING.text}</span>'
     )
     if not call.reasoning:
         return f'<div class="ab-called-row">{row}</div>'

@@ -11,10 +11,9 @@ from agentbook.durable.journal.block_steps import BlockTry
 from agentbook.history.calls import Call
 from agentbook.history.run_history import History
 from agentbook.views import words
+from agentbook.views.call_words import describe
 from agentbook.views.chat.types import YOU, Entry
 from agentbook.views.values import written
-
-_REPLAYED = "from the journal"
 
 
 def latest_try(entries: tuple[Entry, ...], history: History) -> tuple[Entry, ...]:
@@ -61,8 +60,8 @@ def _as_replayed(entry: Entry, call: Call, seq: int, latest: BlockTry) -> Entry:
     moved = replace(entry, seq=seq)
     if entry.panel is None or call.status != "completed" or call.seqs[-1] > latest.seq:
         return moved
-    word = words.ORIGINS[_REPLAYED]
-    return replace(moved, origin=_REPLAYED, tone=word.tone, note=f"{word.sign} {_REPLAYED}")
+    status = describe(call, "from the journal").status
+    return replace(moved, origin="from the journal", tone=status.tone, note=status.text)
 
 
 def _as_earlier(entry: Entry, call: Call) -> Entry:

@@ -14,6 +14,7 @@ from itertools import groupby, pairwise
 from typing import NamedTuple
 
 from agentbook.views import words
+from agentbook.views.call_words import describe
 from agentbook.views.chat.types import Entry
 
 _MANY = 7
@@ -192,9 +193,7 @@ def _shared_origin(entry: Entry) -> str:
     """Return the origin that a counted line states for all its calls. That of calls that simply ran is empty."""
     if entry.origin not in _COPIED or entry.panel is None:
         return ""
-    if entry.origin == "from the original":
-        return f"{words.ORIGINS[entry.origin].sign} {entry.origin}"
-    return words.origin(entry.panel.call, entry.origin)
+    return describe(entry.panel.call, entry.origin).origin.text
 
 
 def _counted_line(calls: Sequence[Entry]) -> Entry:

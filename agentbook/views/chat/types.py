@@ -7,6 +7,7 @@ from typing import Literal
 
 from agentbook.durable.journal.records import Replay
 from agentbook.history.calls import Origin
+from agentbook.views.call_words import Mark, MarkTone
 from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.forms import FormField, Pieces
 from agentbook.views.model_activity import Sourced
@@ -14,7 +15,6 @@ from agentbook.views.state import Phrase
 from agentbook.views.untrusted_text import visible
 
 EntryKind = Literal["person", "agent", "call", "model", "question", "note", "handover", "stretch", "figures"]
-EntryTone = Literal["ok", "replayed", "again", "compensated", "bad", "quiet", "running"]
 AskKind = Literal[
     "halt",
     "unknown",
@@ -42,7 +42,8 @@ class Entry:
         seq: the sequence of the entry's record, or of the one by which its call ran again; 0 for the run's input.
         who: the speaker, or the name of the call.
         where: the turn, and how the entry arrived.
-        note: a call's origin or duration in words, or when a steer was read.
+        note: a call's status or duration, or when a steer was read.
+        marks: the marks of a call, which follow its `note`.
         tone: the color of `note`, or of an entry that is a note.
         position: the position of the entry's call; empty for the run's input.
         arguments: a call's arguments, as text.
@@ -75,10 +76,11 @@ class Entry:
     who: str
     where: str
     text: str = ""
-    tone: EntryTone = "quiet"
+    tone: MarkTone = "quiet"
     position: str | None = None
     origin: Origin | None = None
     note: str = ""
+    marks: tuple[Mark, ...] = ()
     declared: Replay | None = None
     arguments: str | None = None
     result: str | None = None

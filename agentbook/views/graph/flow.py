@@ -13,29 +13,22 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import NamedTuple
 
-from agentbook.durable.journal.approval_requests import verdict
-from agentbook.durable.journal.payloads import is_blob
-from agentbook.durable.journal.records import TERMINAL, SagaCompensated, SagaFailed, Timer
+from agentbook.durable.journal.records import TERMINAL, SagaCompensated, SagaFailed
 from agentbook.history.calls import PROMPT, Call
 from agentbook.history.intervals import Interval, Tenure, tenures_of
 from agentbook.history.processes import Handover
 from agentbook.history.run_history import History
 from agentbook.history.story import Moment, compensated_call
 from agentbook.views import words
-from agentbook.views.listings import excerpts_of
+from agentbook.views.call_words import FAILED, LABEL_LENGTH, SHORT_VALUE, describe, is_time_limit
 from agentbook.views.run_head import AT_WORK
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.untrusted_text import sentence, visible
-from agentbook.views.values import written
 
-LABEL_LENGTH = 60
-
-_ARGUMENT_LENGTH = 18
 _LISTED_NAMES = 3
 _TONES = ("fence", "bad", "again", "compensated", "replayed", "quiet", "input", "ok")
 """From the most notable to the least."""
 _REPLAYED = "↺ from the journal"
-_FAILED = "✕ failed"
 _UNSAFE = "unsafe"
 _NUMBER = re.compile(r"\d+")
 _TURN_OR_REPEAT = re.compile(r"^(.*/)?\d+\.\d+(·\d+)?/|·\d+$")
@@ -142,8 +135,10 @@ class _ItemReader:
         return items
 
     def _call_item(self, interval: Interval, call: Call) -> Item:
-        item = Item(call.kind, _name(call), call=call, is_replay=interval.is_replay)
-        item.unsafe = call.replay == "unsafe" and call.child is None
+        event = interval.moment.event
+        activity = "interrupted" if interval.tenure in self._interrupted else "running"
+        described = describe(call, interval.origin, event, activity)
+        item = Item(call.kind, _name(call), call=call, unsafe=described.is_unsafe, is_replay=interval.is_replay)
         if interval.inner:
             item.inner = self.items(interval.inner)
         sub_agent = self._timelines[interval.moment.history].children.get(call.child or "")
@@ -152,20 +147,18 @@ class _ItemReader:
         if call.kind == "input":
             item.tone = "input"
 
-        origin = interval.origin
-        if origin != "ran":
-            is_at_work = origin in ("started", "ran again", "continued") and call.kind not in ("question", "sleep")
-            if is_at_work and not interval.moment.event.is_outcome and interval.tenure in self._interrupted:
-                origin = "interrupted"
-            if not (origin == "started" and call.kind == "question"):
-                item.mark(words.origin(call, origin), words.ORIGINS[origin].tone)
-        if origin not in ("stopped", "skipped"):
-            _mark_outcome(item, interval, call)
-        elif interval.moment.event.error and origin == "skipped":
-            item.details = [words.in_short(interval.moment.event.error)]
-        if origin == "from the journal" and interval.is_replay:
+        # An ordinary call has no state, and an open question has only that of its outcome.
+        is_open_question = interval.origin == "started" and call.kind == "question"
+        if interval.origin != "ran" and not is_open_question:
+            item.mark(*described.origin)
+        if described.outcome:
+            item.mark(*described.outcome)
+        for text, tone in described.marks:
+            item.mark(text, "ok" if tone == "quiet" else tone)  # a quiet mark would dim the whole node
+        _add_details(item, interval, call)
+        if interval.origin == "from the journal" and interval.is_replay:
             item.tone = "replayed"  # even for an error, which is red in the process that has raised it
-        if len(interval.tenure.processes) > 1 and interval.moment.event is call.end and not interval.is_replay:
+        if len(interval.tenure.processes) > 1 and event is call.end and not interval.is_replay:
             replayers = {number for number, later in call.origins.items() if later == "from the journal"}
             if replayers & interval.tenure.processes:  # these have no frames of their own
                 item.mark(f"replayed by process {words.spans(replayers & interval.tenure.processes)}", "ok")
@@ -186,12 +179,7 @@ def _is_implicit(call: Call) -> bool:
     """Return True for the run's own prompt, which is its start, and for a time limit that has not expired."""
     if call.kind == "input":
         return call.own_position == f"1.{PROMPT}"
-    return call.kind == "sleep" and _is_time_limit(call) and call.end is None
-
-
-def _is_time_limit(call: Call) -> bool:
-    first = call.events[0].record
-    return isinstance(first, Timer) and first.limit
+    return is_time_limit(call) and call.end is None
 
 
 def _name(call: Call) -> str:
@@ -205,28 +193,20 @@ def _name(call: Call) -> str:
     return words.approval(call) or visible(without_turn, LABEL_LENGTH)
 
 
-def _mark_outcome(item: Item, interval: Interval, call: Call) -> None:
+def _add_details(item: Item, interval: Interval, call: Call) -> None:
+    """Add the error, the resolution or the answer with which one execution of a call has ended."""
     event = interval.moment.event
-    if event.kind == "failed":
-        tone, retry = words.RETRIES[event.retry] if event.retry else ("bad", "")
-        item.mark(_FAILED, tone)
-        if retry:
-            item.mark(retry, tone)
+    if interval.origin == "stopped":
+        return
+    # The error of a replay is in an earlier node, and that of a sub-agent in the last node inside it.
     is_explained = interval.is_replay or any(inner.tone == "bad" for inner in item.inner[-1:])
-    if event.error and event.kind in ("failed", "unknown") and not is_explained:
+    is_failure = event.kind in ("failed", "unknown") and not is_explained
+    if event.error and (is_failure or interval.origin == "skipped"):
         item.details = [words.in_short(event.error)]
     if interval.resolution:
         item.mark(words.resolved(interval.resolution), "bad" if interval.resolution.outcome == "failed" else "again")
-    if call.kind == "sleep" and _is_time_limit(call) and event.is_outcome:
-        item.mark("✕ expired", "bad")
-    if call.kind != "question":
-        return
-    if event.kind != "returned":
-        item.mark("not answered", "bad" if event.kind == "unanswered" else "again")
-    elif words.approval(call) and not is_blob(event.value) and verdict(event.value) == "denied":
-        item.mark("✕ denied", "bad")
-    elif not words.approval(call):
-        item.details = [f"answered {words.yes_or_no(event.value) or words.brief(event.value, _ARGUMENT_LENGTH)}"]
+    if call.kind == "question" and event.kind == "returned" and not words.approval(call):
+        item.details = [f"answered {words.yes_or_no(event.value) or words.brief(event.value, SHORT_VALUE)}"]
 
 
 def _record_item(moment: Moment) -> Item:
@@ -240,7 +220,7 @@ def _record_item(moment: Moment) -> Item:
     name = _name(call) if call else words.compensated(record, moment.history)
     item = Item("compensation", f"↩ compensate {name}", tone="compensated", call=call)
     if record.error:
-        item.mark(_FAILED, "bad")
+        item.mark(*FAILED)
         item.details = [words.in_short(record.error)]
     if record.partial:
         item.mark(words.PARTLY_COMPENSATED, "bad")
@@ -347,47 +327,12 @@ def label_of(item: Item, *, by_name: bool = False) -> list[str]:
 
 def _title(item: Item) -> str:
     call = item.call
-    if call is None or words.approval(call):
+    if call is None:
         return item.name
+    if item.kind != "compensation":
+        return describe(call).short_label
     position = visible(call.position, LABEL_LENGTH)
-    match item.kind:
-        case "input":
-            message = " ".join(written(call.events[-1].value).split())
-            return sentence(f"{item.name}: {message}", LABEL_LENGTH)
-        case "compensation" if call.kind == "tool":
-            return f"↩ compensate {position} {_name(call)}"
-        case "compensation":
-            return f"↩ compensate {position}"
-        case "model":
-            return f"{position} model"
-        case "tool":
-            return f"{position} {item.name}({_arguments(call)})"
-        case "step" if call.saga == call.name:
-            return f"{position} completed"
-        case "step":
-            arguments = _arguments(call)
-            return f"{position}({arguments})" if arguments else position
-        case "sleep" if _is_time_limit(call):
-            return f"time limit {position}"
-        case _:
-            return f"{item.kind} {position}"
-
-
-def _arguments(call: Call) -> str:
-    """Return the first values of a call's arguments. A plain step has none, because it stores only their digest."""
-    stored = call.start.value if call.start else None
-    if stored is None:
-        return ""
-    if not isinstance(stored, dict) or is_blob(stored) or "$type" in stored:
-        return words.brief(stored, _ARGUMENT_LENGTH)
-    limit = 2 * _ARGUMENT_LENGTH if len(stored) == 1 else _ARGUMENT_LENGTH
-    excerpts = excerpts_of(call, limit)
-    texts: list[str] = []
-    for name, value in stored.items():
-        if sum(map(len, texts)) >= _ARGUMENT_LENGTH:
-            return ", ".join([*texts, "…"])
-        texts.append(excerpts.get(name) or words.brief(value, limit))
-    return ", ".join(texts)
+    return f"↩ compensate {position} {_name(call)}" if call.kind == "tool" else f"↩ compensate {position}"
 
 
 def _listed(names: list[str]) -> str:

@@ -7,15 +7,15 @@ from html import escape
 from itertools import dropwhile
 from urllib.parse import quote
 
+from agentbook.views.call_words import Mark
 from agentbook.views.html import breakable
 from agentbook.views.timeline.bars import Bar
-from agentbook.views.timeline.rows import Mark, Row
+from agentbook.views.timeline.rows import Row
 from agentbook.views.timeline.table import CRASH, Column, Section
 from agentbook.views.untrusted_text import visible
-from agentbook.views.words import ORIGINS
+from agentbook.views.words import MEANINGS
 
 _THINNEST_BAR = 1.5  # percent
-_MEANINGS = {f"{word.sign} {origin}": word.meaning for origin, word in ORIGINS.items()}
 _FENCE = "A new claim fences the previous process: the server refuses all its later writes."
 
 
@@ -126,8 +126,8 @@ def _cell(row: Row, column: Column) -> str:
 
 def _mark(mark: Mark) -> str:
     attributes = f'class="ab-{mark.tone}"'
-    if mark.tone != "ok" and mark.text in _MEANINGS:
-        attributes += f' title="{escape(_MEANINGS[mark.text])}"'
+    if mark.tone != "ok" and mark.text in MEANINGS:
+        attributes += f' title="{escape(MEANINGS[mark.text])}"'
     return f"<div {attributes}>{breakable(mark.text)}</div>"
 
 

@@ -1,12 +1,13 @@
-"""What each row of a timeline says. The text is free of control characters, but not escaped for HTML."""
+"""The rows of a timeline: each call with its words in each process and its history, and the records without a call.
+
+The text is free of control characters, but not escaped for HTML.
+"""
 
 from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from datetime import datetime
-from typing import NamedTuple
 
 from agentbook.base.ids import root_of
 from agentbook.durable.journal.approval_requests import key_of_approval, subject_of_approval
@@ -25,28 +26,17 @@ from agentbook.durable.journal.records import (
     SagaFailed,
     StepRuling,
     Stopped,
-    Timer,
 )
-from agentbook.history.calls import Call, Origin
+from agentbook.history.calls import Call
 from agentbook.history.positions import without_approval
 from agentbook.history.processes import Handover
-from agentbook.models.model import RECORDED
 from agentbook.views import model_activity, words
-from agentbook.views.listings import invocation_of, returned_by
-from agentbook.views.run_head import AT_WORK, paused
+from agentbook.views.call_words import FAILED, LABEL_LENGTH, Mark, activity_of, describe, is_in_flight
+from agentbook.views.listings import returned_by
+from agentbook.views.run_head import paused
 from agentbook.views.timeline.bars import Bar
 from agentbook.views.timeline.outline import Line
 from agentbook.views.untrusted_text import gist, sentence, visible
-
-_QUOTED = 60
-"""The number of characters of a question that its row shows."""
-
-
-class Mark(NamedTuple):
-    """A text, and the suffix of the CSS class that colors it."""
-
-    text: str
-    tone: str = "quiet"
 
 
 @dataclass(slots=True)
@@ -99,13 +89,14 @@ def row_of(line: Line) -> Row:
 
 def call_row(call: Call) -> Row:
     """Describe a call, as far as its own records tell."""
+    described = describe(call)
     row = Row(
-        label=_label(call),
+        label=f"sub-agent {described.label}" if call.child else described.label,
         position=call.position,
         result=_result(call),
-        unsafe=call.replay == "unsafe" and call.child is None,
-        cells={process: _origin(call, origin) for process, origin in call.origins.items()},
-        notes=list(_notes(call)),
+        unsafe=described.is_unsafe,
+        cells={process: describe(call, origin).status for process, origin in call.origins.items()},
+        notes=[*described.marks, *_notes(call)],
         is_input=call.kind == "input",
         depth=call.depth,
         turn=call.turn,
@@ -117,39 +108,6 @@ def call_row(call: Call) -> Row:
         if call.kind in ("question", "sleep"):  # the run's time leaves these out
             row.took = f"waited {row.took}"
     return row
-
-
-def _label(call: Call) -> str:
-    arguments = call.start.value if call.start else None
-    first = call.events[0]
-    if call.child is not None:
-        return f"sub-agent {invocation_of(call)}"
-    match call.kind:
-        case "model" if first.is_auxiliary:
-            return f"request to {visible(call.name)}"
-        case "model" if call.name.endswith(RECORDED):
-            return f"model{RECORDED}"
-        case "model":
-            return "model"
-        case "tool":
-            return invocation_of(call)
-        case "input":
-            return f"{visible(call.name).replace('_', '-')} {words.brief(first.value)}"
-        case "question":
-            settled = words.approval(call) if call.status == "completed" else None  # its call has the arguments
-            return settled or f"question {words.brief(arguments or call.name, _QUOTED)}"
-        case "sleep":
-            kind = "time limit" if isinstance(first.record, Timer) and first.record.limit else "sleep"
-            if not isinstance(arguments, str):
-                return kind
-            length = datetime.fromisoformat(arguments) - call.at
-            return f"{kind} {words.duration(length.total_seconds() * 1000)}, until {words.instant(visible(arguments))}"
-        case "step" if call.saga == call.name:
-            return "saga completed"
-        case "step" if arguments is None:
-            return "step"
-        case "step":
-            return words.call("step", arguments)
 
 
 def _result(call: Call) -> str:
@@ -164,28 +122,12 @@ def _result(call: Call) -> str:
     return returned_by(call)
 
 
-def _origin(call: Call, origin: Origin) -> Mark:
-    word = words.ORIGINS[origin]
-    if origin == "ran" and call.kind == "input":
-        return Mark("✓ read")
-    if origin == "ran" and call.kind == "question":
-        if call.status == "completed":
-            return Mark("✓ answered")
-        return Mark("∅ no answer")
-    retried = words.retried(call, origin)
-    if retried:
-        return Mark(retried[1], retried[0])
-    if origin == "ran" and call.status == "failed":
-        return Mark(f"{word.sign} ran, failed", "bad")
-    return Mark(words.origin(call, origin), word.tone)
-
-
 def _notes(call: Call) -> Iterator[Mark]:
+    """Yield the details that only a timeline shows, such as the error of each execution."""
     source = words.source(call)
-    if source and "from an earlier try" not in call.origins.values():  # that origin names its source
+    is_worded = call.source in words.SOURCES or "from an earlier try" in call.origins.values()  # as a mark or a status
+    if source and not is_worded:
         yield Mark(source)
-    if call.permission is not None:
-        yield Mark(words.PERMITTED)
     activity = call.events[-1].activity
     did = model_activity.summary(activity)
     if did and (activity.provider_calls or activity.sources):  # most models think at every request
@@ -195,7 +137,7 @@ def _notes(call: Call) -> Iterator[Mark]:
         if event.resolution:
             yield Mark(words.resolved(event.resolution), "again")
         elif event.reuses:
-            yield Mark(f"reused from attempt {event.reuses.record.attempt}")
+            continue  # the row of the earlier attempt has its error
         elif event.kind == "interrupted":
             if call.replay == "unsafe":
                 yield Mark("may have happened: not run again", "bad")
@@ -235,7 +177,7 @@ def _show_earlier_failures(row: Row, call: Call, line: Line) -> None:
     last_events = {line.timeline.history.process_of(event.claim): event for event in call.events}
     for process, event in last_events.items():
         if process and event.kind == "failed" and event is not call.end and call.origins[process.number] == "ran":
-            row.cells[process.number] = Mark("● ran, failed", "bad")
+            row.cells[process.number] = FAILED
 
 
 def _show_progress(row: Row, call: Call, line: Line) -> None:
@@ -247,11 +189,9 @@ def _show_progress(row: Row, call: Call, line: Line) -> None:
     if call.kind == "question" and status not in TERMINAL:
         row.notes.append(Mark(words.NEEDS_ANSWER, "again"))
         row.command = _how_to_answer(call)
-    if call.kind in ("question", "sleep") or call.origin not in ("started", "ran again", "continued"):
-        return
-    if status in TERMINAL or line.timeline.facts.no_holder:
-        row.cells[process] = _origin(call, "interrupted")
-    elif status in AT_WORK:
+    activity = activity_of(status, no_holder=line.timeline.facts.no_holder)
+    row.cells[process] = describe(call, call.origins[process], activity=activity).status
+    if activity == "running" and is_in_flight(call, call.origin, call.events[-1]):
         row.took = "running"
 
 
@@ -260,7 +200,7 @@ def _how_to_answer(question: Call) -> str:
     run = root_of(question.run)
     if key is None:
         return visible(shlex.join(["agentbook", "answer", run, question.key, "VALUE"]), 400)
-    if len(str(question.input)) > _QUOTED:
+    if len(str(question.input)) > LABEL_LENGTH:
         return "agentbook pending"  # which shows the arguments that the row leaves out, and then the command
     position = without_approval(question.position)
     # A step's name may be taken by another call, and a sub-agent's own timeline does not count from the root.
@@ -369,6 +309,6 @@ def _compensation(record: SagaCompensated, line: Line) -> Row:
         return Row(label, notes=[Mark("skipped: the call was not executed")])
     if record.error:
         error = Mark(words.failed(record.error), "bad")
-        return Row(label, cells=_own_cell(line, Mark("● ran, failed", "bad")), notes=[error])
+        return Row(label, cells=_own_cell(line, FAILED), notes=[error])
     notes = [Mark(words.PARTLY_COMPENSATED, "bad")] if record.partial else []
     return Row(label, cells=_own_cell(line, Mark("● ran", "compensated")), notes=notes)

@@ -19,10 +19,11 @@ from agentbook.history.calls import Call, Event
 from agentbook.history.crash_prediction import Prediction, Recovery, predict_calls
 from agentbook.history.run_history import History
 from agentbook.views import state, words
+from agentbook.views.call_words import Mark
 from agentbook.views.messages import Message
 from agentbook.views.timeline import html as timeline_html
 from agentbook.views.timeline.outline import Line, outline
-from agentbook.views.timeline.rows import Mark, Row, row_of
+from agentbook.views.timeline.rows import Row, row_of
 from agentbook.views.timeline.run_timeline import Timeline, TimelineBuilder
 from agentbook.views.timeline.settled import SettledRows
 from agentbook.views.timeline.table import CRASH, Column, Section, rows_of, sections

@@ -9,9 +9,10 @@ from itertools import chain, groupby
 from agentbook.history.calls import Call
 from agentbook.history.processes import Process
 from agentbook.views import words
+from agentbook.views.call_words import Mark
 from agentbook.views.timeline.bars import bars
 from agentbook.views.timeline.outline import Line, RunTree, outline
-from agentbook.views.timeline.rows import Mark, Row, call_row, row_of
+from agentbook.views.timeline.rows import Row, call_row, row_of
 from agentbook.views.untrusted_text import is_whole, visible
 
 CRASH = 0

@@ -9,7 +9,7 @@ from rich.cells import cell_len, set_cell_size
 from agentbook.views.timeline.rows import Row
 from agentbook.views.timeline.table import Column, Section
 from agentbook.views.untrusted_text import is_whole, visible
-from agentbook.views.words import ORIGINS
+from agentbook.views.words import MEANINGS
 
 _WIDTH = 100
 _NARROWEST_CALL = 28
@@ -25,8 +25,7 @@ def render(sections: Sequence[Section], *, commands: bool = False) -> str:
 
 def legend(table: str) -> str:
     """Explain the origins that appear in a rendered table."""
-    meanings = {f"{word.sign} {origin}": word.meaning for origin, word in ORIGINS.items()}
-    return "\n".join(f"{origin}: {meaning}" for origin, meaning in meanings.items() if origin in table)
+    return "\n".join(f"{origin}: {meaning}" for origin, meaning in MEANINGS.items() if origin in table)
 
 
 def _section(section: Section, commands: bool) -> Iterator[str]:

@@ -129,7 +129,7 @@ def test_call_to_an_unknown_tool_is_shown_as_neither_safe_nor_unsafe(book):
     run = book.start(Agent("typist", model=ScriptedModel([ToolCall("serach"), "Sorry."])), "Search.")
     run.wait()
     row = run.timeline.rows()[1]
-    assert (row.label, row.cells[1].text, row.unsafe) == ("serach()", "● ran, failed", False)
+    assert (row.label, row.cells[1].text, row.unsafe) == ("serach()", "✕ failed", False)
 
 
 def test_a_failed_liveness_probe_does_not_apply_once_the_journal_has_grown(book, new_book):

@@ -85,7 +85,7 @@ def crashed(story):
     ("odd", "line"),
     [
         (lambda story: story.tool(1, "pay", "unsafe"), '5.1 pay() → "ok" unsafe'),
-        (lambda story: story.error(story.intent(1, "query"), "Boom", "no"), "5.1 query() ✗ failed Boom: no"),
+        (lambda story: story.error(story.intent(1, "query"), "Boom", "no"), "5.1 query() ✕ failed Boom: no"),
         (crashed, '5.1 query() → "ok" ↺ from the journal'),
     ],
     ids=["unsafe", "failed", "replayed"],
