@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from html import escape
-from itertools import groupby
+from itertools import groupby, islice
 from typing import Any, NamedTuple, cast
 
 from pydantic import JsonValue
@@ -45,9 +45,9 @@ MOST_EXPANSION = 16 * 2**20
 """The limit of `codec.untrusted` for a value that is displayed, whose text takes many times its size."""
 
 _ROWS_IN_SIGHT = 8  # in the lowest `.ab-frame` of view_chat.css
-_COLUMNS = 40
-_CELL = 200
-_PARTS = 12
+_MOST_COLUMNS = 40
+_CELL_CHARACTERS = 200
+_MOST_PARTS = 12
 _DECODED_PER_SHOWN = 5_000  # a table is decoded whole, even for its first rows
 _DECODED_CHARACTERS = 200_000
 _FIELDS_PER_ROW = 5
@@ -125,7 +125,8 @@ def render(value: JsonValue, limits: DisplayLimits) -> str:
     parts: list[RichPart] = []
     rest = outline(value, parts)
     items = rest if isinstance(rest, list) else [rest]
-    if parts and len(parts) == len(items) and all(isinstance(item, str) for item in items):
+    has_only_parts = len(parts) == len(items) and all(isinstance(item, str) for item in items)
+    if parts and has_only_parts:
         return render_parts(value, limits)
     if isinstance(value, str):
         return text(prose(value, limits.text))
@@ -169,7 +170,7 @@ def is_structure(value: JsonValue) -> bool:
 
 
 class _Placeholder(str):
-    """The text that stands for a table, which HTML shows in its place."""
+    """The words for a table. As a `str`, it passes through plain JSON to `_Rows`, which renders its `table`."""
 
     __slots__ = ("table",)
     table: StoredTable
@@ -200,10 +201,10 @@ def _simplified(stored: JsonValue) -> JsonValue:
     if isinstance(tag, str) and _OPAQUE.fullmatch(tag):
         return _decoded(stored, tag)
     simplified = {name: _simplified(item) for name, item in stored.items()}
-    return _by_name(simplified) if tag == "dict" else simplified
+    return _pairs_as_dict(simplified) if tag == "dict" else simplified
 
 
-def _by_name(stored: dict[str, JsonValue]) -> JsonValue:
+def _pairs_as_dict(stored: dict[str, JsonValue]) -> JsonValue:
     """Convert a dict whose keys are not strings, and which is therefore stored as pairs."""
     pairs: Any = stored.get("items")
     with suppress(TypeError, ValueError):
@@ -226,8 +227,8 @@ class _Rows:
     def __init__(self, limits: DisplayLimits, *, runs_code: bool) -> None:
         self._limits = limits
         self._runs_code = runs_code
-        self._characters = limits.text
-        self._fields = limits.rows * _FIELDS_PER_ROW
+        self._characters_left = limits.text
+        self._fields_left = limits.rows * _FIELDS_PER_ROW
 
     def render(self, value: JsonValue, name: str) -> str:
         return f'<div class="ab-data">{self._value(value, name, 0)}</div>'
@@ -240,15 +241,15 @@ class _Rows:
         return self._rows(cast("list[JsonValue] | dict[str, JsonValue]", value), name, depth)
 
     def _rows(self, value: list[JsonValue] | dict[str, JsonValue], name: str, depth: int) -> str:
-        if isinstance(value, list) and _are_records(value) and self._characters > 0:
-            return self._counted(_table(value[: self._limits.rows], len(value)))
-        return self._listed(value, name, depth, exact=False)
+        if isinstance(value, list) and _are_records(value) and self._characters_left > 0:
+            return self._deducted(_table(value[: self._limits.rows], len(value)))
+        return self._field_list(value, name, depth, exact=False)
 
-    def _listed(self, value: list[JsonValue] | dict[str, JsonValue], name: str, depth: int, *, exact: bool) -> str:
+    def _field_list(self, value: list[JsonValue] | dict[str, JsonValue], name: str, depth: int, *, exact: bool) -> str:
         is_list = isinstance(value, list)
         count = self._reserve_rows(value)
         rows = ""
-        for _, (label, item) in zip(range(count), rows_of(value, exact=exact), strict=False):
+        for label, item in islice(rows_of(value, exact=exact), count):
             shown = self._value(item, name if is_list else label, depth + 1)
             rows += f"<dt>{self._label(label)}</dt><dd>{shown}</dd>"
         listed = f'<dl class="ab-fields">{rows}</dl>' if rows else ""
@@ -256,16 +257,16 @@ class _Rows:
 
     def _reserve_rows(self, value: list[JsonValue] | dict[str, JsonValue]) -> int:
         """Return how many rows to show. Outer rows are counted first, so that a large field hides none after it."""
-        count = min(len(value), max(self._fields, 0), self._limits.rows if isinstance(value, list) else len(value))
-        self._fields -= count
+        count = min(len(value), max(self._fields_left, 0), self._limits.rows if isinstance(value, list) else len(value))
+        self._fields_left -= count
         return count
 
     def _label(self, label: str) -> str:
         return escape(visible(label))
 
     def _string(self, value: str, language: str | None) -> str:
-        if isinstance(value, _Placeholder) and self._characters > 0:
-            return self._counted(_stored_table(value.table, self._limits))
+        if isinstance(value, _Placeholder) and self._characters_left > 0:
+            return self._deducted(_stored_table(value.table, self._limits))
         shown = prose(self._within_limit(value.replace("\r\n", "\n").strip("\n")), sys.maxsize)
         if language:
             return highlighted(shown, language)
@@ -277,14 +278,14 @@ class _Rows:
         return escape(prose(shown, len(shown)))
 
     def _within_limit(self, shown: str) -> str:
-        limit = max(self._characters, _CELL)
-        self._characters -= len(shown)
+        limit = max(self._characters_left, _CELL_CHARACTERS)
+        self._characters_left -= len(shown)
         if len(shown) <= limit:
             return shown
         return f"{shown[:limit]}… truncated: {len(shown):,} characters in total"
 
-    def _counted(self, html: str) -> str:
-        self._characters -= len(html) // 10  # most of a table is markup
+    def _deducted(self, html: str) -> str:
+        self._characters_left -= len(html) // 10  # most of a table is markup
         return html
 
 
@@ -309,31 +310,32 @@ class _AnswerRows(_Rows):
         if isinstance(value, str) or depth > _DEPTH:
             return super()._value(value, name, depth)
         if isinstance(value, dict):
-            return self._listed(value, name, depth, exact=False)
+            return self._field_list(value, name, depth, exact=False)
         items: list[JsonValue] = value if isinstance(value, list) else [value]
         if all(isinstance(item, int | float) for item in items):
             return super()._string(", ".join(map(as_json, items)), None)
         if _are_records(items, _fits_answer_cell):
             return self._records(items)
         if all(isinstance(item, dict) for item in items):
-            return self._listed(items, name, depth, exact=False)
+            return self._field_list(items, name, depth, exact=False)
         count = self._reserve_rows(items)
         bullets = "".join(f"<li>{self._value(item, name, depth + 1)}</li>" for item in items[:count])
         return f'<ul class="ab-items">{bullets}</ul>{_omitted(count, len(items))}'
 
     def _records(self, records: list[JsonValue]) -> str:
-        if self._characters <= 0 or self._fields <= 0:
+        if self._characters_left <= 0 or self._fields_left <= 0:
             return _omitted(0, len(records))
         count = self._reserve_rows(records)
+        # At this depth, a cell can still hold a list.
         return _table(records[:count], len(records), lambda cell: self._value(cell, "", _DEPTH - 1))
 
     def _string(self, value: str, language: str | None) -> str:
         is_prose = not language and not isinstance(value, _Placeholder)
-        fits = len(value) <= self._characters
+        fits = len(value) <= self._characters_left
         html = self._formatted(prose(value.replace("\r\n", "\n"), len(value))) if is_prose and fits else None
         if html is None:
             return super()._string(value, language)
-        self._characters -= len(value)
+        self._characters_left -= len(value)
         self.has_formatted = True
         return f'<div class="ab-md">{html}</div>'
 
@@ -348,7 +350,7 @@ class _ExactRows(_Rows):
     """Renders a value on which the user decides. Only long text and serialized tables are folded."""
 
     def _rows(self, value: list[JsonValue] | dict[str, JsonValue], name: str, depth: int) -> str:
-        rows = self._listed(value, name, depth, exact=True)
+        rows = self._field_list(value, name, depth, exact=True)
         if isinstance(value, dict) and _is_serialized(value):
             return (
                 f'{fields(value, SAVED)}<details class="ab-disclosure"><summary>{_SERIALIZED}</summary>{rows}</details>'
@@ -365,15 +367,15 @@ class _ExactRows(_Rows):
         shown = self._within_limit(value)
         is_trimmed_code = self._runs_code and language and shown and shown == shown.strip()
         if "\n" not in shown and needs_quotes(shown) and not is_trimmed_code:
-            html = f'<span class="ab-words ab-literal">"{_revealed(shown)}"</span>'
+            html = f'<span class="ab-words ab-literal">"{_marked_with_spaces(shown)}"</span>'
         elif language:
             return _numbered(shown, language)
         elif "\n" in shown:
-            html = _text_block(_revealed(shown), shown)
+            html = _text_block(_marked_with_spaces(shown), shown)
         else:
             # In an address or an id, a fixed width tells "rn" from "m", and "I" from "l".
             kind = "ab-words" if " " in shown else "ab-words ab-literal"
-            html = f'<span class="{kind}">{_revealed(shown)}</span>'
+            html = f'<span class="{kind}">{_marked_with_spaces(shown)}</span>'
         if len(shown) <= _FOLDED_CHARACTERS and shown.count("\n") < _FOLDED_LINES:
             return html
         start, end = (escape(escape_invisible(part.replace("\n", " "))) for part in (shown[:160], shown[-120:]))
@@ -408,8 +410,8 @@ def _numbered(code: str, language: str) -> str:
     return listing(f'{shown}<span class="ab-code-line">{last}</span>')
 
 
-def _revealed(shown: str) -> str:
-    """Mark a text, and also the spaces at the ends of its lines, and a line break at its end."""
+def _marked_with_spaces(shown: str) -> str:
+    """Apply `marked` to each line, and also reveal trailing spaces and a final line break."""
     lines: list[str] = []
     for line in shown.split("\n"):
         words = line.rstrip(" ")
@@ -420,7 +422,7 @@ def _revealed(shown: str) -> str:
 
 
 def marked(line: str) -> str:
-    """Escape a line. Mark words that mix scripts, and the escapes of invisible characters: text can imitate these."""
+    """Escape a line. Highlight words that mix scripts, and invisible characters, whose bare escapes text could fake."""
     if is_visible(line):
         return _with_mixed_words(line)
     shown = ""
@@ -459,14 +461,14 @@ def render_parts(
     outline(value, parts)
     parts = [part for part in parts if (tables if isinstance(part, StoredTable) else pictures)]
     parts = [part for part in parts if files or not isinstance(part, StoredFile)]
-    shown = "".join(_parts(parts[:_PARTS], limits))
-    if len(parts) > _PARTS:
-        shown += note(f"{len(parts) - _PARTS:,} more tables, images or files are not shown.")
+    shown = "".join(_html_parts(parts[:_MOST_PARTS], limits))
+    if len(parts) > _MOST_PARTS:
+        shown += note(f"{len(parts) - _MOST_PARTS:,} more tables, images or files are not shown.")
     return shown
 
 
 def _fits_cell(cell: JsonValue) -> bool:
-    is_long = isinstance(cell, str) and (len(cell) > _CELL or "\n" in cell)
+    is_long = isinstance(cell, str) and (len(cell) > _CELL_CHARACTERS or "\n" in cell)
     return not is_long and not isinstance(cell, dict | list | _Placeholder)
 
 
@@ -477,7 +479,7 @@ def _are_records(rows: list[Any], fits: Callable[[JsonValue], bool] = _fits_cell
     return all(row.keys() == rows[0].keys() and all(map(fits, row.values())) for row in rows)
 
 
-def _parts(parts: Sequence[RichPart], limits: DisplayLimits) -> Iterator[str]:
+def _html_parts(parts: Sequence[RichPart], limits: DisplayLimits) -> Iterator[str]:
     room = limits.image
     for part in parts:
         if isinstance(part, StoredTable):
@@ -485,9 +487,10 @@ def _parts(parts: Sequence[RichPart], limits: DisplayLimits) -> Iterator[str]:
         elif isinstance(part, StoredFile):
             yield f"<div>{chip(part)}</div>"
         elif not part.startswith("data:"):
-            yield note(f"This image is on the web, and is not loaded: {sentence(part, _CELL)}")
+            yield note(f"This image is on the web, and is not loaded: {sentence(part, _CELL_CHARACTERS)}")
         elif len(part) > room:
-            yield note(f"An image of {len(part) * 3 // 4_000:,} kB is too large to show here.")
+            kilobytes = len(part) * 3 // 4_000  # Base64 has four characters for three bytes
+            yield note(f"An image of {kilobytes:,} kB is too large to show here.")
         else:
             url = with_detected_type(part)
             if url is None:
@@ -505,6 +508,7 @@ def _stored_table(table: StoredTable, limits: DisplayLimits) -> str:
             decoded: Any = codec.decode(table.stored)
     except JournalError as error:
         return note(sentence(str(error), 400))
+    # pandas is optional, so its types are recognized without an import.
     rows: Any = readable(getattr(decoded, "iloc", decoded)[: limits.rows])
     name = "value"
     if decoded.__class__.__name__ == "Series":
@@ -522,7 +526,7 @@ def _stored_table(table: StoredTable, limits: DisplayLimits) -> str:
 def _table(rows: Any, total: int, render_cell: Callable[[Any], str] | None = None) -> str:
     if not rows:
         return note("The table is empty.")
-    names = list(rows[0])[:_COLUMNS]
+    names = list(rows[0])[:_MOST_COLUMNS]
     numeric = [all(isinstance(row.get(name), int | float | None) for row in rows) for name in names]
     kinds = [' class="ab-number"' if is_number else "" for is_number in numeric]
 
@@ -553,7 +557,7 @@ def _cell(value: object) -> str:
     shown = as_text(value)
     if not shown:
         return ""
-    return escape(sentence(shown, _CELL))
+    return escape(sentence(shown, _CELL_CHARACTERS))
 
 
 def text(shown: str) -> str:
@@ -561,7 +565,7 @@ def text(shown: str) -> str:
 
 
 def chip(file: StoredFile) -> str:
-    return f'<bdi class="ab-file">{escape(sentence(file.description, _CELL))}</bdi>'
+    return f'<bdi class="ab-file">{escape(sentence(file.description, _CELL_CHARACTERS))}</bdi>'
 
 
 def lines(shown: str) -> str:

@@ -6,7 +6,7 @@ The HTML has no scripts and loads nothing. All text from models, tools and users
 |---|---|
 | ``{type: "snapshot", id}`` when a view opens | ``{type: "snapshot", id, chat, hidden, drafts}`` |
 | ``{type: "earlier", id, before}``: the entries before that one | ``{type: "earlier", id, entries, hidden}`` |
-| ``{type: "panel", id, position}`` when a call opens | ``{type: "panel", id, kind, title, tabs}`` |
+| ``{type: "panel", id, position}`` when a call opens | ``{type: "panel", id, title, tabs}`` |
 | a command | ``{type: "done", id}`` once it is stored |
 | any request, immediately | ``{type: "heard", id}``; until then, the kernel is busy with a cell |
 | any request that fails | ``{type: "error", id, message}`` |
@@ -61,7 +61,7 @@ from agentbook.views.tries import TryFacts
 from agentbook.views.untrusted_text import clipped, visible
 from agentbook.views.words import plural
 
-_INLINE = 100
+_LINE_CHARACTERS = 100
 _VALUE_LINES = 6
 _NOTHING = '<p class="ab-dim">No messages yet</p>'
 _INSIDE = '<div class="ab-inside">'
@@ -125,9 +125,9 @@ class Chat:
         return tuple(entry for entry in shown if not entry.is_hidden or (entry.kind == "person" and not entry.approval))
 
     def to_json(self) -> Message:
-        renamed = {"rows": "entries"}
         parts: Message = to_json(self)
-        return {renamed.get(name, name): part for name, part in parts.items()}
+        parts["entries"] = parts.pop("rows")
+        return parts
 
     def __str__(self) -> str:
         return render_text(self)
@@ -152,7 +152,7 @@ def render_html(chat: Chat, tabs: Mapping[str, str] | None = None, *, has_cell: 
     shown = _html_top(frame) + _html_news(frame, advises_rerun=has_cell and tabs is not None)
     sections = {"chat": conversation_html(chat), **(tabs or {})}
     for name, content in sections.items():
-        if name == "chat" == frame.tab:
+        if name == "chat" and frame.tab == "chat":
             shown += content
             continue
         state = " open" if name == frame.tab else ""
@@ -181,7 +181,7 @@ def _html_news(frame: Frame, *, advises_rerun: bool) -> str:
         sentences.append(escape(frame.news))
     if advises_rerun and frame.ended is None and frame.tone != "ok":
         sentences.append(words.SAVED_BEFORE_END)
-    kind = "ab-news" if sentences else "ab-news ab-why"
+    classes = "ab-news" if sentences else "ab-news ab-why"
     if frame.reads and frame.reads.html:
         sentences.append(frame.reads.html)
     if frame.tries and frame.tries.html:
@@ -190,7 +190,7 @@ def _html_news(frame: Frame, *, advises_rerun: bool) -> str:
         sentences.append(f'<div class="ab-left-out">{escape(frame.left_out)}</div>')
     if not sentences:
         return ""
-    return f'<div class="{kind}">{" ".join(sentences)}</div>'
+    return f'<div class="{classes}">{" ".join(sentences)}</div>'
 
 
 def conversation_html(chat: Chat, *, has_panels: bool = True) -> str:
@@ -201,7 +201,7 @@ def conversation_html(chat: Chat, *, has_panels: bool = True) -> str:
     parts: list[str] = []
     if hidden:
         parts.append(f'<p class="ab-dim ab-earlier">… {hidden:,} earlier calls and messages omitted …</p>')
-    parts.append(_nested(saved, _html_entries(saved, _saved_panels(entries) if has_panels else {})))
+    parts.append(_html_tree(saved, _html_entries(saved, _saved_panels(entries) if has_panels else {})))
     parts += [_html_input(message) for message in chat.queue if message.unread]
     parts += [_html_ask(ask) for ask in chat.asks]
     effects = chat.frame.tries.effects_html() if chat.frame.tries else ""
@@ -209,6 +209,7 @@ def conversation_html(chat: Chat, *, has_panels: bool = True) -> str:
 
 
 def _saved_entries(chat: Chat) -> list[PlacedEntry]:
+    """Return what a static copy has room for: the newest page, after the earlier messages without their calls."""
     newest, hidden = _page(chat.layout, len(chat.layout))
     earlier = chat.layout[:hidden]
     messages = [placed for placed in earlier if placed.parent is None and placed.entry.kind in _MESSAGES]
@@ -237,13 +238,13 @@ def _page(layout: Sequence[PlacedEntry], end: int) -> tuple[list[PlacedEntry], i
             continue
         parent = placed.parent
         if not above and (at == start - 1 or placed.entry.kind == "stretch"):
-            start = at  # a counted line has all the calls that it counts
+            start = at  # include the row just above, and never start inside a counted line
         else:
             above.append(placed)
     return [*reversed(above), *layout[start:end]], start
 
 
-def _nested(layout: Sequence[PlacedEntry], rendered: Sequence[str]) -> str:
+def _html_tree(layout: Sequence[PlacedEntry], rendered: Sequence[str]) -> str:
     """Join rendered entries, each inside its parent. An entry whose parent is omitted stands at the top."""
     ids = {placed.entry.id for placed in layout}
     inside: dict[str | None, list[str]] = defaultdict(list)
@@ -289,7 +290,7 @@ def _html_entries(layout: Sequence[PlacedEntry], panels: Mapping[str, str]) -> l
         if entry.did and entry.panel:
             activity = entry.panel.activity if activity_room > 0 else _ACTIVITY_OMITTED
             activity_room -= len(activity)
-            opened = _wrapped("ab-lead", activity) + opened
+            opened = _div("ab-lead", activity) + opened
         rendered.append(_html_entry(placed, pictures, tables, opened))
     return rendered[::-1]
 
@@ -298,36 +299,36 @@ def _html_entry(placed: PlacedEntry, pictures: str = "", tables: str = "", panel
     entry = placed.entry
     if entry.is_hidden:
         return ""
-    kind = f"ab-entry ab-{entry.kind}"
+    classes = f"ab-entry ab-{entry.kind}"
     if entry.past:
-        kind += " ab-past"
+        classes += " ab-past"
     if entry.kind == "stretch":
-        return f'<div class="{kind}">{_html_counted_line(entry)}</div>'
+        return f'<div class="{classes}">{_html_counted_line(entry)}</div>'
     if entry.kind == "figures":
-        caption = f'<bdi class="ab-position">{escape(entry.label)}</bdi> <bdi>{escape(entry.who)}</bdi>'
-        return f'<div class="{kind}">{pictures}{tables}{_wrapped("ab-label", caption)}</div>'
+        caption = f'<bdi class="ab-position">{escape(entry.shown_position)}</bdi> <bdi>{escape(entry.who)}</bdi>'
+        return f'<div class="{classes}">{pictures}{tables}{_div("ab-label", caption)}</div>'
     if entry.panel:
         if placed.is_finished:
-            kind += " ab-finished"
+            classes += " ab-finished"
         if placed.is_folded:
-            kind += " ab-hides-calls"
-        return f'<div class="{kind}">{_html_call(placed, pictures, tables, panel)}</div>'
+            classes += " ab-hides-calls"
+        return f'<div class="{classes}">{_html_call(placed, pictures, tables, panel)}</div>'
     if entry.kind in ("note", "handover"):
-        return f'<div class="{kind} ab-{entry.tone}">{escape(words.joined(entry.text, entry.note))}</div>'
+        return f'<div class="{classes} ab-{entry.tone}">{escape(words.joined(entry.text, entry.note))}</div>'
     text = _html_message(entry)
     if placed.decision:
-        kind += " ab-settled"
-        text = _wrapped("ab-requested", text) + _html_decision(placed.decision)
+        classes += " ab-settled"
+        text = _div("ab-requested", text) + _html_decision(placed.decision)
     if entry.note:
-        kind += " ab-steer"
+        classes += " ab-steer"
     if entry.is_delegated:
-        kind += " ab-delegated"
-    text += _wrapped("ab-delivery", escape(entry.note or entry.remark or ""))
-    return f'<div class="{kind}">{_speaker(entry.who, _by(entry))}{text}{tables}{pictures}</div>'
+        classes += " ab-delegated"
+    text += _div("ab-delivery", escape(entry.note or entry.remark or ""))
+    return f'<div class="{classes}">{_html_speaker(entry.who, _byline(entry))}{text}{tables}{pictures}</div>'
 
 
 def _html_decision(decision: Entry) -> str:
-    speaker = _speaker(decision.who, _by(decision))
+    speaker = _html_speaker(decision.who, _byline(decision))
     return f'<div class="ab-decision">{speaker}{values.lines(decision.text)}</div>'
 
 
@@ -352,23 +353,24 @@ def _html_call(placed: PlacedEntry, pictures: str, tables: str, panel: str) -> s
     if entry.panel and entry.panel.direct_call:
         offer = entry.panel.direct_call.html(entry.panel.call)
     if is_in_progress:
-        opened = _wrapped("ab-lead", lead + offer)
+        opened = _div("ab-lead", lead + offer)
         below = lead + outcome + changed + pictures
     else:
-        opened = _wrapped("ab-lead", lead + changed + offer) + _wrapped("ab-outcome", outcome)
+        opened = _div("ab-lead", lead + changed + offer) + _div("ab-outcome", outcome)
         below = pictures
     if entry.panel:
         opened += panel or entry.panel.brief
-    shown = f'<details class="ab-opens"><summary class="ab-called-row">{_called(placed)}</summary>{opened}</details>'
-    shown += _wrapped("ab-remark", escape(entry.remark or ""))
-    shown += _wrapped("ab-inline", below)
+    row = _html_call_row(placed)
+    shown = f'<details class="ab-opens"><summary class="ab-called-row">{row}</summary>{opened}</details>'
+    shown += _div("ab-remark", escape(entry.remark or ""))
+    shown += _div("ab-inline", below)
     if placed.inside:
         shown += f"{_INSIDE}</div>"
     return shown
 
 
-def _wrapped(kind: str, html: str) -> str:
-    return f'<div class="{kind}">{html}</div>' if html else ""
+def _div(classes: str, html: str) -> str:
+    return f'<div class="{classes}">{html}</div>' if html else ""
 
 
 def _html_output(entry: Entry) -> str:
@@ -390,14 +392,15 @@ def _html_message(entry: Entry) -> str:
     return values.lines(entry.text)
 
 
-def _speaker(who: str, by: str | None) -> str:
-    kind = "ab-by" if by else "ab-spoken"
-    return f'<div class="{kind}"><b><bdi>{escape(by or who)}</bdi>:</b></div>'
+def _html_speaker(who: str, by: str | None) -> str:
+    classes = "ab-by" if by else "ab-spoken"
+    return f'<div class="{classes}"><b><bdi>{escape(by or who)}</bdi>:</b></div>'
 
 
-def _by(entry: Entry) -> str | None:
+def _byline(entry: Entry) -> str | None:
+    """Return the visible line above a message. None if its side of the chat already says who speaks."""
     remarks: list[str] = []
-    if entry.id.endswith(".cut"):
+    if entry.is_truncated:
         remarks.append("truncated")
     if entry.past:
         remarks.append(words.FROM_FAILED_ATTEMPT)
@@ -407,9 +410,9 @@ def _by(entry: Entry) -> str | None:
     return None
 
 
-def _called(placed: PlacedEntry) -> str:
+def _html_call_row(placed: PlacedEntry) -> str:
     entry = placed.entry
-    is_listed_below = entry.listings and not placed.is_finished
+    is_listed_below = entry.listings and not placed.is_finished  # then the row need not repeat its code and output
     called = f'<bdi class="ab-gist">{breakable(entry.who if is_listed_below else entry.call or "")}</bdi>'
     if entry.returned and not is_listed_below:
         called += f' <bdi class="ab-gist ab-gives">→ {breakable(entry.returned)}</bdi>'
@@ -419,12 +422,12 @@ def _called(placed: PlacedEntry) -> str:
         called += f" {UNSAFE}"
     if placed.is_folded:
         called += f' <span class="ab-tally">{plural(placed.inside, "call")}</span>'
-    row = f'<bdi class="ab-position">{escape(entry.label)}</bdi> <span class="ab-called">{called}</span>'
+    row = f'<bdi class="ab-position">{escape(entry.shown_position)}</bdi> <span class="ab-called">{called}</span>'
 
     marks = (f'<span class="ab-{tone}">{escape(text)}</span>' for text, tone in entry.marks)
     how = words.joined(escape(entry.note), *marks, words.FROM_FAILED_ATTEMPT if entry.past else "")
     if how:
-        row += '<span class="ab-spoken"> · </span>'
+        row += '<span class="ab-spoken"> · </span>'  # for screen readers, and for viewers that strip styles
     meaning = words.ORIGINS[entry.origin or "ran"].meaning
     row += f'<span class="ab-how ab-{entry.tone}" title="{escape(meaning)}">{how}</span>'
     error = entry.error
@@ -450,7 +453,7 @@ def _html_ask(ask: Ask) -> str:
 def _html_input(message: InputStatus) -> str:
     delivery = f'<div class="ab-delivery">{escape(message.delivery)}</div>'
     text = values.lines(message.text)
-    return f'<div class="ab-entry ab-person ab-said">{_speaker(YOU, message.by)}{text}{delivery}</div>'
+    return f'<div class="ab-entry ab-person ab-said">{_html_speaker(YOU, message.by)}{text}{delivery}</div>'
 
 
 def render_text(chat: Chat) -> str:
@@ -496,13 +499,13 @@ def _text_entry(entry: Entry) -> Iterator[str]:
     marks = [mark.text for mark in entry.marks]
     match entry.kind:
         case "call":
-            title = f"  {entry.label} {entry.who}"
+            title = f"  {entry.shown_position} {entry.who}"
             if entry.declared:
                 title += f" {entry.declared}"
             yield words.joined(title, entry.note, *marks) + past
             yield from (f"      {line}" for line in _text_call(entry))
         case "model" if entry.panel:
-            yield words.joined(f"  {entry.label} {entry.call}", entry.did, entry.note, *marks) + past
+            yield words.joined(f"  {entry.shown_position} {entry.call}", entry.did, entry.note, *marks) + past
             yield from (f"      {line}" for line in model_activity.lines(entry.panel.call.events[-1].activity))
         case "note" | "handover":
             yield f"── {words.joined(entry.text, entry.note)}{past}".replace("\n", "\n    │ ")
@@ -528,7 +531,7 @@ def _text_call(entry: Entry) -> Iterator[str]:
     elif entry.result is not None:
         yield from _text_value("→", entry.result)
     direct = entry.panel.direct_call if entry.panel else None
-    if direct and 0 < len(direct.code) <= _INLINE:
+    if direct and 0 < len(direct.code) <= _LINE_CHARACTERS:
         yield from (f">>> {line}" for line in direct.code.split("\n"))
     if entry.changed:
         yield line_text(entry.changed)
@@ -541,7 +544,7 @@ def _text_value(sign: str, text: str, *, is_whole: bool = False) -> Iterator[str
     lines = text.split("\n")
     if not is_whole:
         more = [f"… {plural(len(lines) - _VALUE_LINES, 'more line')}"] if len(lines) > _VALUE_LINES else []
-        lines = [clipped(line, _INLINE) for line in lines[:_VALUE_LINES]] + more
+        lines = [clipped(line, _LINE_CHARACTERS) for line in lines[:_VALUE_LINES]] + more
     yield f"{sign} {lines[0]}"
     yield from (f"{' ' * len(sign)} {line}" for line in lines[1:])
 
@@ -558,24 +561,24 @@ def _text_ask(ask: Ask) -> Iterator[str]:
 
 
 def _one_line(text: str) -> str:
-    return clipped(" ".join(text.split()), _INLINE)
+    return clipped(" ".join(text.split()), _LINE_CHARACTERS)
 
 
 def snapshot(chat: Chat, drafts: Sequence[Draft], request: str | None = None) -> Message:
     """Return a snapshot with the newest entries, for the view that sent `request` or for all views."""
     page, hidden = _page(chat.layout, len(chat.layout))
-    newest: Message = {**replace(chat, rows=()).to_json(), "entries": _sent(page)}
-    asked: Message = {} if request is None else {"id": request}
+    newest: Message = {**replace(chat, rows=()).to_json(), "entries": _entries_to_send(page)}
+    request_id: Message = {} if request is None else {"id": request}
     return {
         "type": "snapshot",
-        **asked,
+        **request_id,
         "chat": newest,
         "hidden": hidden,
         "drafts": [to_json(draft) for draft in drafts],
     }
 
 
-def _sent(layout: Sequence[PlacedEntry]) -> list[JsonValue]:
+def _entries_to_send(layout: Sequence[PlacedEntry]) -> list[JsonValue]:
     sent: list[JsonValue] = []
     for placed, shown in zip(layout, _html_entries(layout, {}), strict=True):
         entry = placed.entry
@@ -588,15 +591,15 @@ def _sent(layout: Sequence[PlacedEntry]) -> list[JsonValue]:
 def earlier(chat: Chat, before: str, request: str) -> Message:
     ids = [placed.entry.id for placed in chat.layout]
     page, hidden = _page(chat.layout, ids.index(before) if before in ids else 0)
-    return {"type": "earlier", "id": request, "entries": _sent(page), "hidden": hidden}
+    return {"type": "earlier", "id": request, "entries": _entries_to_send(page), "hidden": hidden}
 
 
 def panel(opened: Panel, request: str) -> Message:
     """Return the tabs of a call's panel. Rendering them may take a while, so call this in a thread."""
     call = opened.call
-    title = visible(" ".join(dict.fromkeys([call.position, call.name])), 200)
+    title = call.position if call.position == call.name else f"{call.position} {call.name}"
     tabs: JsonValue = [[*tab] for tab in opened.live()]
-    return {"type": "panel", "id": request, "title": title, "tabs": tabs}
+    return {"type": "panel", "id": request, "title": visible(title, 200), "tabs": tabs}
 
 
 def done(request: str) -> Message:
@@ -606,11 +609,11 @@ def done(request: str) -> Message:
 def changes(old: Chat, new: Chat) -> list[Message]:
     """Return the update messages that turn `old` into `new`."""
     known = {placed.entry.id: placed for placed in old.layout}
-    changed = [placed for placed in new.layout if known.pop(placed.entry.id, None) != placed]
-    removed = known.keys()  # by a new try of a block
+    changed = [placed for placed in new.layout if known.get(placed.entry.id) != placed]
+    removed = known.keys() - {placed.entry.id for placed in new.layout}  # by a new try of a block
     if removed or len(changed) > SHOWN:  # a takeover changes the origin of every step of a workflow
         return [snapshot(new, ())]
-    found: list[Message] = [{"type": "entry", "entry": entry} for entry in _sent(changed)]
+    found: list[Message] = [{"type": "entry", "entry": entry} for entry in _entries_to_send(changed)]
     for part in ("head", "frame", "queue", "asks", "box"):
         if getattr(old, part) != getattr(new, part):
             found.append({"type": part, part: to_json(getattr(new, part))})

@@ -248,7 +248,8 @@ def render_draft(call: InFlight) -> Draft:
         text = f'<div class="ab-md ab-growing">{markdown.render(call.text)}</div>'
         shown += f'<div class="ab-entry ab-agent ab-draft">{text}</div>'
     shown += "".join(_html_partial_call(name, arguments) for name, arguments in call.calls)
-    is_nested = "/" in call.position if call.name == "model" else call.name and call.below
+    # A draft has no `Call` yet. So only its position shows that a model is called inside a tool of the same run.
+    is_nested = "/" in call.position if call.name == "model" else bool(call.name and call.below)
     kind = ' class="ab-inside"' if is_nested else ""
     return Draft(call.id, f"<div{kind}>{shown}</div>", call.since, call.below)
 

@@ -208,7 +208,7 @@ def _counted_line(calls: Sequence[Entry]) -> Entry:
         seq=first.seq,
         kind="stretch",
         who=", ".join(names),
-        where=f"{first.label} to {calls[-1].label}",
+        where=f"{first.shown_position} to {calls[-1].shown_position}",
         text=words.plural(len(calls), "call"),
         tone="replayed" if origin else "quiet",
         note=origin,

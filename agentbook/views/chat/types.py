@@ -48,7 +48,6 @@ class Entry:
         position: the position of the entry's call; empty for the run's input.
         arguments: a call's arguments, as text.
         result: a call's return value or error, as text.
-        child: the id of a sub-agent's run.
         parent: the id of the sub-agent's row under which the entry is nested.
         past: whether the entry belongs to a failed attempt, which the model does not see in later attempts.
         call: a call's name and arguments on one line.
@@ -84,13 +83,13 @@ class Entry:
     declared: Replay | None = None
     arguments: str | None = None
     result: str | None = None
-    child: str | None = None
     past: bool = False
     call: str | None = None
     returned: str = ""
     error: str | None = None
     is_hidden: bool = False
     is_delegated: bool = False
+    is_truncated: bool = False
     has_figures_below: bool = False
     fields: str | None = None
     attachments: str | None = None
@@ -111,7 +110,7 @@ class Entry:
         return self.request is not None and not self.note
 
     @property
-    def label(self) -> str:
+    def shown_position(self) -> str:
         """The start of a call's row. The position of a step is its name, which follows, so a step shows its order."""
         if self.panel is None:
             return ""
