@@ -25,6 +25,7 @@ from agentbook.history.reply_formats import ProviderCall, Reasoning
 from agentbook.history.run_history import History
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.views import markdown, model_activity, values, words
+from agentbook.views.call_words import RUNNING
 from agentbook.views.chat.types import Draft
 from agentbook.views.untrusted_text import prose, visible
 
@@ -247,7 +248,8 @@ def render_draft(call: InFlight) -> Draft:
         text = f'<div class="ab-md ab-growing">{markdown.render(call.text)}</div>'
         shown += f'<div class="ab-entry ab-agent ab-draft">{text}</div>'
     shown += "".join(_html_partial_call(name, arguments) for name, arguments in call.calls)
-    is_nested = "/" in call.position if call.name == "model" else call.name and call.below
+    # A draft has no `Call` yet. So only its position shows that a model is called inside a tool of the same run.
+    is_nested = "/" in call.position if call.name == "model" else bool(call.name and call.below)
     kind = ' class="ab-inside"' if is_nested else ""
     return Draft(call.id, f"<div{kind}>{shown}</div>", call.since, call.below)
 
@@ -275,7 +277,7 @@ def _html_row(call: InFlight) -> str:
         called += f' <bdi class="ab-gist ab-did">{escape(call.doing)}</bdi>'
     row = (
         f'<bdi class="ab-position">{escape(visible(call.position)) if is_model else ""}</bdi> '
-        f'<span class="ab-called">{called}</span> <span class="ab-how ab-running">⋯ running</span>'
+        f'<span class="ab-called">{called}</span> <span class="ab-how ab-running">{RUNNING.text}</span>'
     )
     if not call.reasoning:
         return f'<div class="ab-called-row">{row}</div>'
