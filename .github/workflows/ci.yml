@@ -3,6 +3,7 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_call:  # release.yml runs every job here before it publishes
 permissions:
   contents: read
 concurrency:

@@ -11,6 +11,8 @@ concurrency:
 env:
   AGENTBOOK_REPOSITORY: ${{ github.repository }}
 jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
   build:
     runs-on: ubuntu-latest
     timeout-minutes: 10
@@ -68,7 +70,7 @@ jobs:
           path: build/docs
   # Only the last two jobs may publish, and they run none of the repository's code.
   publish-package:
-    needs: [test, site]
+    needs: [ci, test, site]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     permissions:
