@@ -181,8 +181,29 @@ class MissingExtra(ConfigError):
     """An optional dependency is not installed. `extra` names the package extra that provides it."""
 
     def __init__(self, what: str, extra: str) -> None:
-        super().__init__(f'{what} needs an optional dependency: pip install "agentbook[{extra}]"')
+        super().__init__(f"{what} needs agentbook's extra {extra!r}. {_installation_advice(extra)}")
         self.extra = extra
+
+
+def _installation_advice(extra: str) -> str:
+    """Say how to install the packages of an extra.
+
+    The command names those packages, and not agentbook, which may have come from a clone or a wheel. An index may
+    have no package of that name, or a stranger's.
+    """
+    from importlib import metadata  # lazy: it is slow to import
+
+    try:
+        requirements = metadata.requires("agentbook") or []
+    except metadata.PackageNotFoundError:
+        return "Install agentbook with that extra."
+    packages: list[str] = []
+    for requirement in requirements:
+        package, _, marker = requirement.partition("; ")
+        # This leaves out pygraphviz, whose marker also lists platforms. A graph that needs it has its own advice.
+        if marker == f"extra == '{extra}'":
+            packages.append(f'"{package}"')
+    return f"Run: pip install {' '.join(packages)}"
 
 
 class UsageError(AgentbookError):

@@ -216,7 +216,8 @@ def _unreadable(run: str, name: str, since: str, error: JournalError) -> Waiting
     code = f"book.get({run!r}).check() to see the damage, .cancel() to abandon the run"
     command = f"{_shell('cancel', run)} (abandons the run; inspect it first with {_shell('show', run)})"
     if isinstance(error, FormatVersion) or not name:
-        code = command = "pip install --upgrade agentbook"
+        code = f"book.get({run!r}) after you have upgraded agentbook"
+        command = f"{_shell('show', run)} (after you have upgraded agentbook)"
     return Waiting("unreadable", run, run, name, since, code, command, cause=str(error))
 
 

@@ -66,9 +66,11 @@ def test_a_server_too_old_names_both_versions_and_the_way_out() -> None:
 
 
 def test_a_missing_extra_is_one_line_with_the_command() -> None:
-    error = errors.MissingExtra("the timeline", "notebook")
-    assert error.extra == "notebook"
-    assert str(error).endswith('pip install "agentbook[notebook]"')
+    error = errors.MissingExtra("agentbook lab", "lab")
+    assert error.extra == "lab"
+    packages = re.findall(r'"([\w-]+)', str(error).partition("pip install ")[2])
+    assert {"jupyterlab", "anywidget"} <= set(packages)  # `lab` includes `notebook`
+    assert {"agentbook", "fastapi", "rich"}.isdisjoint(packages)
     assert "\n" not in str(error)
 
 

@@ -132,7 +132,7 @@ def test_a_missing_key_is_reported_before_any_write_and_not_needed_for_a_stored_
 def test_a_missing_extra_is_reported_with_the_install_command(book, monkeypatch):
     monkeypatch.setitem(sys.modules, "pydantic_ai", None)
     monkeypatch.delitem(sys.modules, "agentbook.models.provider_client", raising=False)
-    with pytest.raises(MissingExtra, match=r'pip install "agentbook\[models\]"'):
+    with pytest.raises(MissingExtra, match=r'pip install .*"pydantic-ai-slim\['):
         book.start(Agent("clerk", model=CHAT), "hi")
 
 
