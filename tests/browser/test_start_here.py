@@ -9,7 +9,8 @@ import sys
 
 from playwright.sync_api import expect
 from support.deadlines import BROWSER_DEADLINE_MS
-from support.jupyter_lab import KERNEL, ROOT, choose
+from support.documented_code import blocks, edited
+from support.jupyter_lab import KERNEL, ROOT
 
 NAME = "00_start_here.ipynb"
 LAPTOP = {"width": 1280, "height": 720}
@@ -99,43 +100,64 @@ def test_after_run_all_each_experiment_is_live_and_has_its_own_bank(window, shoo
     expect(first.locator(".ab-effects")).to_have_text("Bank: 1 refund, $60")
 
 
-def test_the_readmes_agent_is_run_steered_crashed_graphed_and_fenced(lab, window, shoot):
-    readme = (ROOT / "README.md").read_text("utf-8")
-    lab.write("Untitled.ipynb", re.findall(r"```ipython\n(.*?)```", readme, re.DOTALL))
+def test_the_readmes_agent_is_edited_run_again_steered_crashed_and_graphed(lab, window, shoot):
+    setup, *cells = (block.code for block in blocks("README.md", "ipython"))
+    count_request = '    with open("requests.txt", "a") as requests:\n        print("request", file=requests)\n'
+    lab.write("Untitled.ipynb", [edited(setup, "    replies =", f"{count_request}    replies ="), *cells])
+
+    def sent():
+        """Return the number of model requests, and the emails."""
+        requests, emails = ((lab.notebooks / name).read_text().splitlines() for name in ("requests.txt", "outbox.txt"))
+        return len(requests), emails
+
     page = window.open("Untitled.ipynb")
-    page.run_all()
-    page.await_all()
-    expect(page.cell("%crash wake")).to_contain_text("woke up")
-    expect(page.cell("%crash wake")).to_contain_text("run frozen has a newer claim")
-    shoot(page.cell("%crash wake"), "readme-fenced")
+    card = page.chat("%%turn")
+    page.run_cell("%load_ext")
+    page.run_cell("%%turn")
+    expect(card).to_contain_text("Ada should have an email.")
+    assert sent() == (3, ["We owe you $60."])
+
+    page.edit("%load_ext", "You handle complaints.", "You handle complaints. Be brief.")
+    page.run_cell("%load_ext")
+    page.run_cell("%%turn")
+    expect(card).to_contain_text("try 2 of 2")
+    expect(card).to_contain_text("Ada should have an email.")
+    shoot(page.cell("%%turn"), "readme-edited")
+    assert sent() == (6, ["We owe you $60."])
+
+    page.run_cell("--steer")
     steered = page.chat("--steer")
     button(steered, "Continue").wait_for()
     say(steered, "only half")
-    kill_at_the_pause(steered)  # the message survives
+    button(steered, "Continue").click()
+    expect(steered).to_contain_text("Ada should have an email.")
+
+    page.run_cell("inside_tool")
     crashed = page.chat("inside_tool")
     kill_at_the_pause(crashed)
-    expect(crashed.locator(".ab-effects")).to_have_text("Really started: refund ×1")
+    expect(crashed.locator(".ab-effects")).to_have_text("Really started: send_email ×1")
     shoot(crashed, "readme-crashed")
-    page.run_cell("inside_tool")  # after Run All, the last run is the analyst's
-    graph = page.cell("%graph").locator(".ab-drawing img")
-    before_the_crash = graph.get_attribute("src")
     page.run_cell("%graph")
-    expect(graph).not_to_have_attribute("src", before_the_crash)
+    graph = page.cell("%graph").locator(".ab-drawing img")
     expect(graph).to_be_visible()
     shoot(graph, "readme-graph")  # the README's picture
-
-    analyst = page.chat("%%turn analyst")
-    for code in ("penguins.dropna", "measured.groupby"):
-        choose(button(analyst.locator(".ab-ask", has_text=code), "Approve"))
-    expect(analyst).to_contain_text("Yes, within each species")
-    shoot(analyst, "readme-analyst")
+    three_runs = (12, ["We owe you $60.", "We owe you $30.", "We owe you $60."])
+    assert sent() == three_runs
 
     page.restart()
     page.run_all()
     expect(page.cell("inside_tool")).to_contain_text("already started")
     page.await_all()
-    payments = (lab.notebooks / "bank.txt").read_text().splitlines()
-    assert sorted(payments) == ["order 42: $30", *["order 42: $60"] * 3]
+    expect(card).to_contain_text("the recorded result", ignore_case=True)
+    shoot(page.cell("%%turn"), "readme-run-all")
+    assert sent() == three_runs
+
+    # An edit changes only the `%%turn` cell's run, although Run All also runs the cells that crash.
+    page.edit("%load_ext", "Be brief.", "Be kind.")
+    page.run_all()
+    expect(card).to_contain_text("try 3 of 3")
+    page.await_all()
+    assert sent() == (15, three_runs[1])
 
 
 def test_binders_workspace_opens_the_same_notebook(lab, browser):

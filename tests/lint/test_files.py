@@ -13,6 +13,7 @@ import agentbook
 REGISTRIES = re.compile(
     r"(?:pypi|pythonhosted|npmjs|yarnpkg|jsdelivr|unpkg|esm|ghcr|docker)\.(?:org|com|net|io|sh)\b|deb\.debian\.org",
 )
+BY_NAME = re.compile(r"""(?<![\w./-])agentbook\[[\w{]|(pipx?3? install|uv add) (-\S+ )*\\?["']?agentbook(?![\w/-])""")
 MACHINE_PATHS = re.compile(r"(?<![\w.~:/$}<-])/(?:work|root|home|Users)(?![\w.-])")
 
 
@@ -28,6 +29,17 @@ def matches(pattern: re.Pattern[str]) -> list[str]:
 
 def test_no_file_names_the_host_of_a_registry() -> None:
     assert matches(REGISTRIES) == []
+
+
+def test_only_the_published_readme_installs_the_package_by_its_name() -> None:
+    # Until the first release, that name finds nothing on PyPI, or a stranger's package.
+    allowed = (
+        "pyproject.toml",  # its extras include each other
+        "hatch_build.py",
+        "tests/packaging/test_distributions.py",
+        "tests/support/wheel_reader.py",
+    )
+    assert [match for match in matches(BY_NAME) if not match.startswith(allowed)] == []
 
 
 def test_no_file_holds_a_path_of_one_machine() -> None:

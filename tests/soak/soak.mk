@@ -109,7 +109,7 @@ examples: setup $(LIBRARIES)/.installed ## Make the published examples of other 
 	cd $(PUBLISHED) && for archive in *.tar.gz; do tar xzf $$archive || exit 1; done
 	PUBLISHED=$(PUBLISHED) $(WITH_LIBRARIES) soak.libraries.examples
 
-front-ends: $(FRONT_ENDS)/.installed ## Run the README's example in Notebook 7, Voilà, marimo, papermill and a terminal.
+front-ends: $(FRONT_ENDS)/.installed ## Run a refund agent in Notebook 7, Voilà, marimo, papermill and a terminal.
 	$(FRONT_ENDS)/$(SCRIPTS)/python -m pytest --durations 10 $(ARGS) tests/soak/front_ends
 
 GO_SOURCES ?= /usr/share/gocode

@@ -26,3 +26,9 @@ def blocks(page: str, language: str, section: str | None = None) -> list[Block]:
     if section is not None:
         source = source.split(f"\n## {section}\n")[1].partition("\n## ")[0]
     return [block for block in map(Block._make, BLOCK.findall(source)) if block.language == language]
+
+
+def edited(code: str, old: str, new: str) -> str:
+    """Replace a text that must be there, so that a test notices when its example changes."""
+    assert old in code, f"The example no longer contains {old!r}:\n{code}"
+    return code.replace(old, new)

@@ -9,7 +9,6 @@ import inspect
 import linecache
 import os
 import re
-import shutil
 import subprocess
 import sys
 import textwrap
@@ -164,8 +163,6 @@ def test_the_documented_agent_loop_resumes_after_a_kill_and_reads_a_follow_up(bo
 
 @pytest.mark.parametrize("page", [page for page in PAGES if has_untested_cells(page) and page != PYDANTIC_AI])
 def test_the_cells_of_a_page_run_in_a_kernel(page, settings, tmp_path):
-    for name in ("penguins.csv", "analyst.jsonl"):  # the README's reader is in the folder of `agentbook lab`
-        shutil.copy(ROOT / "notebooks" / name, tmp_path)
     kernel = Kernel(tmp_path, AGENTBOOK_DIR=str(settings.dir), AGENTBOOK_NAMESPACE=settings.namespace).start()
     try:
         for block in blocks(page, "ipython"):

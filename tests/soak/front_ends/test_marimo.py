@@ -1,4 +1,4 @@
-"""The README's example in marimo: in its editor, as an app, as a script and as an export."""
+"""The refund example in marimo: in its editor, as an app, as a script and as an export."""
 
 from __future__ import annotations
 
@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 from support.contrast import faint_texts
+from support.documented_code import edited
 from support.processes import wait_until
-from support.readme_example import ANSWER, FULL_REFUND, HALF_REFUND, HELD_SETUP, edited, payments
+from support.refund_example import ANSWER, FULL_REFUND, HALF_REFUND, HELD_SETUP, payments
 
 OPEN = "import agentbook\nimport marimo as mo\n\nbook = agentbook.open()"
 AGENT = edited(HELD_SETUP, "%load_ext agentbook\n", "")

@@ -1,11 +1,11 @@
-"""The README's example in Notebook 7, behind a base URL as on a JupyterHub."""
+"""The refund example in Notebook 7, behind a base URL as on a JupyterHub."""
 
 from __future__ import annotations
 
 from playwright.sync_api import expect
 from support.contrast import faint_texts
 from support.jupyter_lab import NotebookPage, choose
-from support.readme_example import (
+from support.refund_example import (
     ANSWER,
     CRASH,
     FULL_REFUND,

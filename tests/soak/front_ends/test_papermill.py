@@ -1,4 +1,4 @@
-"""The README's example as a job of papermill."""
+"""The refund example as a job of papermill."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import sys
 import nbformat
 from playwright.sync_api import expect
 from support.contrast import faint_texts
-from support.documented_code import blocks
-from support.readme_example import ANSWER, FULL_REFUND, GRAPH, SETUP, TURN, edited, payments
+from support.documented_code import blocks, edited
+from support.refund_example import ANSWER, FULL_REFUND, GRAPH, SETUP, TURN, payments
 
 SETUP_FOR_ORDER = edited(SETUP, '"order": 42', '"order": order')
 TURN_FOR_ORDER = edited(TURN, "42", "{order}")

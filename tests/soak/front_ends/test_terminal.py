@@ -1,4 +1,4 @@
-"""The README's example in IPython, on a pseudo-terminal."""
+"""The refund example in IPython, on a pseudo-terminal."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from contextlib import closing, contextmanager
 
 import pexpect
 from support.deadlines import DEADLINE
-from support.readme_example import ANSWER, FULL_REFUND, GRAPH, HALF_REFUND, HELD_SETUP, SETUP, TURN, edited, payments
+from support.documented_code import edited
+from support.refund_example import ANSWER, FULL_REFUND, GRAPH, HALF_REFUND, HELD_SETUP, SETUP, TURN, payments
 
 _ESCAPE = re.compile(r"\x1b\[[0-9;?]*[ ]?[a-zA-Z]")
 _CELL_START = "<cell>"

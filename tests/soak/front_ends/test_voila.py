@@ -1,4 +1,4 @@
-"""The guide's chat application and the README's example in Voilà, with two visitors."""
+"""The guide's chat application and the refund example in Voilà, with two visitors."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import re
 import pytest
 from playwright.sync_api import expect
 from support.contrast import faint_texts
-from support.documented_code import blocks
+from support.documented_code import blocks, edited
 from support.jupyter_lab import choose
 from support.page_layout import broken_words, out_of_reach
-from support.readme_example import ANSWER, FULL_REFUND, HALF_REFUND, HELD_SETUP, SETUP, TURN, edited, payments
+from support.refund_example import ANSWER, FULL_REFUND, HALF_REFUND, HELD_SETUP, SETUP, TURN, payments
 
 CHAT = [block.code for block in blocks("docs/how-to/front-ends.md", "ipython", section="Voilà")]
 APPROVED_SETUP = edited(SETUP, 'replay="unsafe"', 'replay="unsafe", approve=True')

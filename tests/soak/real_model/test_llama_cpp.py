@@ -14,10 +14,9 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
-from support.documented_code import ROOT, blocks
+from support.documented_code import ROOT
 from support.jupyter_lab import Lab, NotebookPage, choose, chromium
 from support.processes import wait_until
-from support.readme_example import edited
 
 from agentbook import Agent, ProviderModel, RunHalted, crashlab, tool
 
@@ -167,15 +166,17 @@ def lab(tmp_path):
     lab.stop()
 
 
-def test_the_readmes_analyst_answers_in_its_card_and_in_an_export(lab):
-    cells = [block.code for block in blocks("README.md", "ipython")]
-    analyst = next(cell for cell in cells if "python_tool(" in cell)
-    question = next(cell for cell in cells if cell.startswith("%%turn analyst"))
+def test_an_analyst_answers_in_its_card_and_in_an_export(lab):
     settings = {"temperature": 0, "max_tokens": 150, "parallel_tool_calls": False}
-    model = f'ProviderModel("openai-chat:smol", settings={settings}, timeout={WAIT})'
-    setup = "%load_ext agentbook\nfrom agentbook import ProviderModel"
+    setup = "%load_ext agentbook\nimport pandas as pd\nfrom agentbook import Agent, ProviderModel, python_tool"
+    analyst = f"""
+python = python_tool(penguins=pd.read_csv("penguins.csv"))
+model = ProviderModel("openai-chat:smol", settings={settings}, timeout={WAIT})
+analyst = Agent("analyst", model=model, tools=[python], instructions="Check each species, and draw a chart.")
+"""
+    question = "%%turn analyst -o run\nDo penguins with longer bills have deeper bills?"
     export = 'run.export("penguins.html")'
-    lab.write("analyst.ipynb", [setup, edited(analyst, 'RecordedModel("analyst.jsonl")', model), question, export])
+    lab.write("analyst.ipynb", [setup, analyst, question, export])
 
     with chromium() as browser:
         page = browser.new_page(viewport={"width": 1300, "height": 1400})
