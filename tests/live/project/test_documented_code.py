@@ -305,6 +305,7 @@ def test_every_class_that_a_page_mentions_is_public():
         "CallDeferred",
         "UsageLimits",
         "FallbackModel",
+        "FunctionModel",
         "FunctionToolset",
         "ToolCallPart",
         "ValidationError",
