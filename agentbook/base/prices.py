@@ -113,7 +113,7 @@ _ONLY_HOSTED = {
 
 
 @dataclass(frozen=True, slots=True)
-class _Request:
+class _BilledRequest:
     """One request that a provider bills.
 
     Attributes:
@@ -135,7 +135,7 @@ def usage_of(response: ModelResponse) -> dict[str, JsonValue]:
     url = "" if response.pricing_provider else response.provider_url or ""
     provider = response.pricing_provider or response.provider_name or ""
     models = () if usage.unmeasured_requests else (response.model_name or "",)
-    requests = [_Request(counts, models, url, provider, response.provider_details or {})]
+    requests = [_BilledRequest(counts, models, url, provider, response.provider_details or {})]
     advice = {name.removeprefix("advisor_"): count for name, count in usage.details.items() if "advisor_" in name}
     if advice:  # the library leaves these tokens out of its totals
         requests.append(replace(requests[0], counts=_counts(advice)))
@@ -167,12 +167,12 @@ def usage_of_reply(
     searches = _searches(reply)
     if searches:
         counts["web_searches"] = searches
-    request = _Request(counts, models, url, provider, context)
+    request = _BilledRequest(counts, models, url, provider, context)
     requests = [request, *_inner_requests(request, usage)] if counts else []
     return _priced(requests, _reported_cost(reply, headers))
 
 
-def _priced(requests: list[_Request], reported: float | None) -> dict[str, JsonValue]:
+def _priced(requests: list[_BilledRequest], reported: float | None) -> dict[str, JsonValue]:
     """Sum the tokens of the requests behind one reply, and add their cost."""
     total = Counter[str]()
     for request in requests:
@@ -187,7 +187,7 @@ def _priced(requests: list[_Request], reported: float | None) -> dict[str, JsonV
     return {**used, "cost": sum(price or 0 for price in prices)}
 
 
-def _list_price(request: _Request) -> float | None:
+def _list_price(request: _BilledRequest) -> float | None:
     try:
         from genai_prices import Usage, calc_price
     except ImportError:
@@ -204,7 +204,7 @@ def _list_price(request: _Request) -> float | None:
     return None
 
 
-def _entries(request: _Request) -> Iterator[tuple[str, Json]]:
+def _entries(request: _BilledRequest) -> Iterator[tuple[str, Json]]:
     """Yield where the price list may have a request's model: under its address, its provider, or its maker."""
     if request.provider in _LOCAL_SERVERS:
         return
@@ -256,7 +256,7 @@ def _counts(usage: Json) -> Counts:
     return counts
 
 
-def _inner_requests(outer: _Request, usage: Json) -> Iterator[_Request]:
+def _inner_requests(outer: _BilledRequest, usage: Json) -> Iterator[_BilledRequest]:
     """Yield the requests that Anthropic made while it answered, and has left out of the reply's totals."""
     for iteration in _objects(usage.get("iterations")):
         if iteration.get("type") in ("compaction", "advisor_message"):

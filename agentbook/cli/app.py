@@ -136,7 +136,7 @@ class _Commands(Mapping[str, Any]):
         return typer.main.get_command(single)
 
 
-class _Group(TyperGroup):
+class _CommandGroup(TyperGroup):
     """A group that answers an unknown name with the similar commands of all groups."""
 
     def __init__(self, members: Mapping[str, str | TyperGroup], **options: Any) -> None:
@@ -167,13 +167,13 @@ def _similar_commands(typed: str) -> list[str]:
     return by_name[closest[0]] if closest else []
 
 
-class _Root(_Group):
+class _RootCommand(_CommandGroup):
     """The root command. Typer's own help would import every command, and would not fit on one screen."""
 
     def __init__(self, **options: Any) -> None:
         members: dict[str, str | TyperGroup] = {name: function for name, (function, _) in _COMMANDS.items()}
         for name, (functions, summary) in _GROUPS.items():
-            members[name] = _Group(functions, name=name, help=summary, no_args_is_help=True)
+            members[name] = _CommandGroup(functions, name=name, help=summary, no_args_is_help=True)
         super().__init__(members, **options)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
@@ -190,7 +190,7 @@ class _Root(_Group):
 
 app = typer.Typer(
     name="agentbook",
-    cls=_Root,
+    cls=_RootCommand,
     help="Durable agents on NATS JetStream: inspect, resume and audit their runs.",
     epilog="Exit codes: 0 success, 1 a problem was found, 2 the command could not run.",
     no_args_is_help=True,

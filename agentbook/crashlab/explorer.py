@@ -35,7 +35,7 @@ from agentbook.crashlab.fork_server import fork, send_json
 from agentbook.crashlab.pickling import pickled
 from agentbook.crashlab.processes import HolderProcess, environment_variables, scratch_book, where
 from agentbook.crashlab.trial_worker import Job, log_file
-from agentbook.crashlab.trials import CallCounts, Exploration, Trial, progress
+from agentbook.crashlab.trials import CallsByName, Exploration, Trial, progress
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import Waiting
 from agentbook.jetstream.client.connection import Connection
@@ -254,7 +254,7 @@ class Explorer:
                 problem = problem or self._wait(run, worker)  # a late result may have resolved a halt
             if worker is not first and not problem:
                 self._finish(run, worker)
-        executed = CallCounts(name for (name,) in self.logged(run_id, "executed"))
+        executed = CallsByName(name for (name,) in self.logged(run_id, "executed"))
         core = self.book.core
         whole = loaded(core.service.call(read_tree_with_state, core.connection, run_id))  # the book is deleted later
         trial = Trial(fault, reached, executed, whole.status, whole, run.timeline)

@@ -22,7 +22,7 @@ _COLUMNS = ("fault", "point", "run", "executed", "invariant")
 _FAULTS = {"crash": "killed", "stall": "stalled"}
 
 
-class CallCounts(Counter[str]):
+class CallsByName(Counter[str]):
     """Calls by name. `misses` collects the names that were looked up and not found, which may be misspelled."""
 
     misses: frozenset[str] = frozenset()
@@ -49,7 +49,7 @@ class Trial:
 
     fault: Fault | None
     reached: bool
-    executed: CallCounts
+    executed: CallsByName
     status: str
     run: LoadedRun
     timeline: Timeline

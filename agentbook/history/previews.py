@@ -192,7 +192,7 @@ class UnrecordedReply:
 
 
 @dataclass(slots=True)
-class _Stream:
+class _PreviewText:
     """The text of one kind from one call.
 
     Attributes:
@@ -261,7 +261,7 @@ class PreviewSender:
         self._connection = connection
         self._subject = subject
         self._is_held = is_held
-        self._streams: dict[tuple[str | int, PreviewKind], _Stream] = {}
+        self._streams: dict[tuple[str | int, PreviewKind], _PreviewText] = {}
         self._lock = threading.RLock()  # a finalizer or a log handler may print while it is held
         self._sending: asyncio.Task[None] | None = None
 
@@ -276,7 +276,7 @@ class PreviewSender:
         with self._lock:
             stream = self._streams.get(key)
             if stream is None or (stream.of is not of and stream.of.request != of.request):
-                stream = self._streams[key] = _Stream(of, redactor)
+                stream = self._streams[key] = _PreviewText(of, redactor)
             stream.add(content)
             if stream.is_due:
                 return
@@ -292,17 +292,17 @@ class PreviewSender:
         if stream is not None and stream.timer is not None:
             stream.timer.cancel()
 
-    def _is_open(self, stream: _Stream) -> bool:
+    def _is_open(self, stream: _PreviewText) -> bool:
         return self._streams.get((stream.of.source, stream.of.kind)) is stream
 
-    def _wake(self, stream: _Stream) -> None:
+    def _wake(self, stream: _PreviewText) -> None:
         if stream.of.kind == "text" or stream.timer is not None:
             self._start_sending()
         elif self._is_open(stream):
             delay = MOMENT_SECONDS if stream.of.kind in ("calls", "printed") else 0
             stream.timer = self._loop.call_later(delay, self._repeat, stream, _REPEAT_SECONDS[0])
 
-    def _repeat(self, stream: _Stream, pause: float) -> None:
+    def _repeat(self, stream: _PreviewText, pause: float) -> None:
         if not (self._is_open(stream) and self._is_held()):
             return
         with self._lock:

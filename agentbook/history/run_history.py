@@ -53,7 +53,7 @@ from agentbook.durable.journal.state_fold import NO_STATE, changes_between
 from agentbook.durable.journal.unknown_outcomes import unsettled_starts
 from agentbook.history.calls import PROMPT, Call, CallKind, Event, EventKind, Retry, StateChange
 from agentbook.history.model_requests import RequestLog
-from agentbook.history.positions import Positions
+from agentbook.history.positions import PositionAssigner
 from agentbook.history.processes import Handover, Process, ProcessLog
 from agentbook.history.totals import EventTally, Totals
 
@@ -155,7 +155,7 @@ class History:
         self.origins_in_replay = self._log.origins_in_replay
         self.rollbacks: list[Event] = []
         self.sub_agents: dict[str, History] = {}
-        self._positions = Positions()
+        self._positions = PositionAssigner()
         self._tally = EventTally()
         self.parent: Call | None = None
         self._seqs: list[int] = []

@@ -161,10 +161,10 @@ def _has_between(seqs: Sequence[int], after: int, before: float) -> bool:
     return bisect_right(seqs, after) < bisect_left(seqs, before)
 
 
-class _SubAgent:
+class _SubAgentCalls:
     """Finds the call under which a sub-agent's record is nested. A later attempt may call the same run again."""
 
-    def __init__(self, history: History, calls: list[Call], parent: _SubAgent | None, above: History) -> None:
+    def __init__(self, history: History, calls: list[Call], parent: _SubAgentCalls | None, above: History) -> None:
         self.history = history
         self.parent = parent
         self._calls = calls
@@ -248,7 +248,7 @@ class _Outline:
             elif record.kind == "pause":
                 self._pauses.append(record.seq)
 
-    def _add_sub_agents(self, above: History, parent: _SubAgent | None, events: list[Event]) -> None:
+    def _add_sub_agents(self, above: History, parent: _SubAgentCalls | None, events: list[Event]) -> None:
         if not above.sub_agents:
             return
         callers: dict[str, list[Call]] = defaultdict(list)
@@ -256,11 +256,11 @@ class _Outline:
             if call and call.child in above.sub_agents:
                 callers[call.child].append(call)
         for run, calls in callers.items():
-            agent = _SubAgent(above.sub_agents[run], calls, parent, above)
+            agent = _SubAgentCalls(above.sub_agents[run], calls, parent, above)
             self._add_sub_agent(agent)
             self._add_sub_agents(agent.history, agent, agent.history.events[:])
 
-    def _add_sub_agent(self, agent: _SubAgent) -> None:
+    def _add_sub_agent(self, agent: _SubAgentCalls) -> None:
         history = agent.history
         repeated = set(self._repeated_pauses(history))
         for handover in history.reclaims:
@@ -304,7 +304,7 @@ class _Outline:
         self._moments[under].append(Moment(history, event, under, row))
 
 
-def _tells_something_later(event: Event, agent: _SubAgent) -> bool:
+def _tells_something_later(event: Event, agent: _SubAgentCalls) -> bool:
     """Return whether a record that a sub-agent writes after its call has ended is more than bookkeeping."""
     if isinstance(event.record, SagaFailed):
         return event.seq < agent.rolled_back_at

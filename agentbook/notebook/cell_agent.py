@@ -11,7 +11,7 @@ from agentbook.book.checking import CheckResult, check
 from agentbook.book.runtime.loop_thread import interruptible
 from agentbook.book.runtime.notebook_origin import acting_for
 from agentbook.book.starting import Starter, check_try
-from agentbook.book.tries import CurrentCode, Message
+from agentbook.book.tries import CurrentCode, TryMessage
 from agentbook.crashlab import Fault
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import Origin, RunSnapshot, Try
@@ -42,7 +42,7 @@ class CellAgent:
     fault: Fault | None = None
     verdict: CheckResult = field(default_factory=CheckResult)
 
-    def why_outdated(self, run: RunSnapshot, message: Message, *, in_run_all: bool = False) -> list[str]:
+    def why_outdated(self, run: RunSnapshot, message: TryMessage, *, in_run_all: bool = False) -> list[str]:
         """Return why a message needs a new try. If the run first resumes with an edit, say so."""
         core = self.book.core
         changes = core.service.call(tries.why_outdated, core, run, self.code, message)
@@ -70,7 +70,7 @@ class CellAgent:
         run: RunSnapshot,
         changes: Sequence[str],
         opening: FirstMessage,
-        message: Message | None = None,
+        message: TryMessage | None = None,
         *,
         run_id: str | None = None,
     ) -> Run:

@@ -20,7 +20,7 @@ from agentbook.book.run import snapshot_of
 from agentbook.book.runtime.core import Core
 from agentbook.book.runtime.definitions import variables_named
 from agentbook.book.runtime.notebook_origin import acting_for, here, whose
-from agentbook.book.tries import CurrentCode, Message
+from agentbook.book.tries import CurrentCode, TryMessage
 from agentbook.durable.calls.rereads import Checked
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.payloads import unspilled
@@ -189,7 +189,7 @@ class CellMessage:
         is_edited = plain_id(recorded) != self._id or self._is_edited(recorded, received)
         run = snapshot_of(self.run)
         if recorded in received.read or is_edited:
-            message = Message(self.content, self._id, recorded) if is_edited else Message(self.content, recorded)
+            message = TryMessage(self.content, self._id, recorded) if is_edited else TryMessage(self.content, recorded)
             changes = agent.why_outdated(run, message, in_run_all=conversations.has_seen_cells_above(run.run))
             if changes:
                 return self._in_place_of(recorded, received, changes)
@@ -253,7 +253,7 @@ class CellMessage:
         agent = self.agent
         assert agent is not None
         run = snapshot_of(self.run)
-        message = Message(self.content, self._id, None if recorded == self._id else recorded)
+        message = TryMessage(self.content, self._id, None if recorded == self._id else recorded)
         started = agent.next_try(run, changes, agent.opening_of(run), message)
         self.request.record(started.id, self._id)
         conversations.note_message(started.id, self._id)

@@ -1,4 +1,4 @@
-"""`Check`: executes a finished exchange again in memory, to find out whether its answer is still current.
+"""`ExchangeCheck`: executes a finished exchange again in memory, to find out whether its answer is still current.
 
 The agent's own code and its uncached reads run. Every other call gets the outcome of an equal recorded one, and the
 first call that has none ends the check (internals/tries.md, Reading again).
@@ -43,7 +43,7 @@ from agentbook.reuse.copying import DIVERGED, WAITS, Copier, use_of
 from agentbook.reuse.dry_run import DryRun
 from agentbook.reuse.forks import pretended_in
 from agentbook.reuse.originals import OriginalCall, journal_of, place_of
-from agentbook.reuse.rereading import Comparison
+from agentbook.reuse.rereading import ReadComparison
 from agentbook.reuse.scratch_book import Overlay
 from agentbook.reuse.try_ledger import asking_calls, code_of, effects_in
 
@@ -53,7 +53,7 @@ _KEPT_FIELDS = ("run", "what", "type", "input", "initial_state", "conversation",
 """What the run of a check has in common with the recorded one."""
 
 
-class Recorded:
+class RecordedExchange:
     """A finished run, and the exchange of it that is checked.
 
     Attributes:
@@ -100,7 +100,7 @@ class Recorded:
         return [other for other in equal if effects_before(other) != effects_before(read)]
 
 
-class Check(DryRun):
+class ExchangeCheck(DryRun):
     """The check of one exchange, and perhaps then of the next. Use it on the user loop.
 
     Args:
@@ -119,7 +119,14 @@ class Check(DryRun):
     """
 
     def __init__(
-        self, live: Connection, redactor: Redactor, run: RunSnapshot, agent: BaseAgent, past: Recorded, *, reads: bool
+        self,
+        live: Connection,
+        redactor: Redactor,
+        run: RunSnapshot,
+        agent: BaseAgent,
+        past: RecordedExchange,
+        *,
+        reads: bool,
     ) -> None:
         fields = {name: getattr(run, name) for name in _KEPT_FIELDS}
         step = StepSnapshot(loop=run.step.loop, self_timed=True)
@@ -230,9 +237,9 @@ def _dialects_in(calls: Iterable[Call]) -> dict[str, dict[str, object]]:
 
 
 class _CheckInterceptor(Copier):
-    """Decides the calls of one journal of a check. A call that it does not permit or answer is held by `Check`."""
+    """Decides the calls of one journal. `ExchangeCheck` holds a call that it does not permit or answer."""
 
-    def __init__(self, check: Check, writer: Writer, code: TurnCode | None) -> None:
+    def __init__(self, check: ExchangeCheck, writer: Writer, code: TurnCode | None) -> None:
         super().__init__(check.past.original, writer, check.pretend)
         self._check = check
         self._past = check.past
@@ -318,7 +325,7 @@ class _CheckInterceptor(Copier):
     def _compare(self, call: NewCall, recorded: OriginalCall, outcome: Use) -> Use:
         """Note how a read differs. The check continues with the recorded outcome, to which the next reply belongs."""
         check = self._check
-        comparison = Comparison(call, recorded, self._past.other_sides(recorded))
+        comparison = ReadComparison(call, recorded, self._past.other_sides(recorded))
         now = comparison.frozen(outcome, self._redactor)
         finding = comparison.finding(now)
         if finding == "changed" or check.read.get(call.name) is None:

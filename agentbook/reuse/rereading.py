@@ -16,7 +16,7 @@ from agentbook.durable.journal.tool_results import error_info
 from agentbook.reuse.originals import OriginalCall
 
 
-class Comparison:
+class ReadComparison:
     """One read, and the equal one that is recorded.
 
     Args:

@@ -32,8 +32,8 @@ from agentbook.reuse.copying import DIVERGED, WAITS, Copier, use_of
 from agentbook.reuse.earlier_effects import EarlierEffect, NewEffect, decide_effect
 from agentbook.reuse.forks import pretended_in
 from agentbook.reuse.originals import OriginalCall, Signature, journal_of, place_of
-from agentbook.reuse.rereading import Comparison
-from agentbook.reuse.try_ledger import EFFECTS, EarlierCall, Ledger, Progress, Veto
+from agentbook.reuse.rereading import ReadComparison
+from agentbook.reuse.try_ledger import EFFECTS, CallOfEarlierTry, Ledger, Progress, Veto
 
 log = logging.getLogger(__name__)
 
@@ -191,7 +191,7 @@ class TryInterceptor(Copier):
             return Reread(partial(self._restored, call, found)) if is_reusable else None
         return self._reread(place, call, found) if is_read and not (is_due or call.approved) else None
 
-    def _restored(self, call: NewCall, dropped: EarlierCall, now: Use) -> Use | None:
+    def _restored(self, call: NewCall, dropped: CallOfEarlierTry, now: Use) -> Use | None:
         """Return the outcome of a read whose values were dropped, if its new execution has left the same ones."""
         for question, answer in self._writer.fold.facts.answers.items():
             if key_of_approval(question) == call.key and changed_arguments(answer):
@@ -199,10 +199,10 @@ class TryInterceptor(Copier):
         is_same = {**now.report.get("changed", {}), KERNEL: None} == {**(dropped.changed or {}), KERNEL: None}
         return use_of(dropped) if is_same else None
 
-    def _reads_again(self, call: NewCall, earlier: EarlierCall) -> bool:
+    def _reads_again(self, call: NewCall, earlier: CallOfEarlierTry) -> bool:
         return not (call.cache or earlier.has_asked or earlier.kind == "decision" or self._keeps_reads)
 
-    def _reread(self, place: str, call: NewCall, earlier: EarlierCall | None) -> Reread:
+    def _reread(self, place: str, call: NewCall, earlier: CallOfEarlierTry | None) -> Reread:
         """Execute a read, or take its outcome from the check. If it fails now, keep the result of `earlier`."""
         signature = self.signature(call)
         fresh = None
@@ -211,7 +211,7 @@ class TryInterceptor(Copier):
             fresh = next((it for it in self._ledger.fresh if (it.place, it.signature) == (place, signature)), None)
         if earlier is None:
             return Reread(lambda _: None, fresh and use_of(fresh))
-        comparison = Comparison(call, earlier)
+        comparison = ReadComparison(call, earlier)
 
         def instead(now: OriginalCall) -> Use | None:
             if comparison.finding(now) != "fails":
@@ -222,7 +222,7 @@ class TryInterceptor(Copier):
         outcome = fresh and (instead(fresh) or use_of(fresh))
         return Reread(lambda now: instead(comparison.frozen(now, self._redactor)), outcome)
 
-    def _is_current(self, call: NewCall, earlier: EarlierCall) -> bool:
+    def _is_current(self, call: NewCall, earlier: CallOfEarlierTry) -> bool:
         """Return whether executing a repeatable call would do what the equal `earlier` call has done."""
         if earlier.kind == "decision":
             return True
@@ -237,11 +237,11 @@ class TryInterceptor(Copier):
         has_same_world = earlier.after == self._progress.world and not self._progress.has_new_effect
         return has_same_world and not self._is_edited(call, earlier)
 
-    def _was_incomplete(self, earlier: EarlierCall) -> bool:
+    def _was_incomplete(self, earlier: CallOfEarlierTry) -> bool:
         """Return True if a call inside `earlier` was pretended, which this try would make for real."""
         return not self.pretend.keys() >= set(earlier.pretended)
 
-    def _is_edited(self, call: NewCall, earlier: EarlierCall) -> bool:
+    def _is_edited(self, call: NewCall, earlier: CallOfEarlierTry) -> bool:
         code = self._code.of_model() if call.kind == "model" else self._code.of_tool(call.name)
         is_compared = earlier.kind == "read" and call.read_only and self._reads_again(call, earlier)
         return is_edited(code, earlier.made_by, ignores_data=is_compared)
@@ -273,7 +273,7 @@ class TryInterceptor(Copier):
         self._permitted.add(call.key)
         return None
 
-    def _may_answer(self, call: NewCall, earlier: EarlierCall) -> bool:
+    def _may_answer(self, call: NewCall, earlier: CallOfEarlierTry) -> bool:
         """Return False if the outcome of an equal effect is missing, or is an error or a read of since edited code."""
         if earlier.is_dropped or self._was_incomplete(earlier):
             return False
@@ -284,7 +284,7 @@ class TryInterceptor(Copier):
         needs_same_code = earlier.has_failed or earlier.kind == "read"
         return not (needs_same_code and self._is_edited(call, earlier))
 
-    def _question(self, call: NewCall, repeats: Sequence[EarlierCall]) -> AskApproval | None:
+    def _question(self, call: NewCall, repeats: Sequence[CallOfEarlierTry]) -> AskApproval | None:
         about_pretending = self._question_about_pretending(call)
         guarding = (earlier for earlier in repeats if earlier.guards and earlier.source not in self._dismissed)
         labels = list(dict.fromkeys(earlier.label for earlier in guarding))[::-1]  # the newest first
@@ -349,9 +349,9 @@ def already_called(calls: str) -> str:
     return f"{EARLIER_TRY} has already called {calls}."
 
 
-def _try_of(earlier: EarlierCall) -> int:
+def _try_of(earlier: CallOfEarlierTry) -> int:
     return try_number(earlier.source.partition("#")[0])
 
 
-def _as_effect(earlier: EarlierCall) -> EarlierEffect:
+def _as_effect(earlier: CallOfEarlierTry) -> EarlierEffect:
     return EarlierEffect(earlier.signature[1], earlier.arguments, earlier.key)

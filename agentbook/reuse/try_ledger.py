@@ -53,7 +53,7 @@ _UNKNOWN = ErrorInfo(
 )
 
 
-class EarlierCall(OriginalCall):
+class CallOfEarlierTry(OriginalCall):
     """A call that an earlier try, or a fork of one, has made.
 
     Attributes:
@@ -120,7 +120,7 @@ class Ledger(Original):
         known: the request ids of the follow-ups that earlier tries have read.
     """
 
-    earlier: list[EarlierCall] = Field(default_factory=list[EarlierCall])
+    earlier: list[CallOfEarlierTry] = Field(default_factory=list[CallOfEarlierTry])
     messages: list[TypedMessage] = Field(default_factory=list[TypedMessage])
     again: str | None = None
     veto: Veto | None = None
@@ -138,12 +138,12 @@ class Ledger(Original):
         return bool(self.messages or self.path)
 
     @cached_property
-    def by_source(self) -> dict[str, EarlierCall]:
+    def by_source(self) -> dict[str, CallOfEarlierTry]:
         return {call.source: call for call in self.earlier}
 
     @cached_property
-    def equal(self) -> dict[Signature, list[EarlierCall]]:
-        found: dict[Signature, list[EarlierCall]] = {}
+    def equal(self) -> dict[Signature, list[CallOfEarlierTry]]:
+        found: dict[Signature, list[CallOfEarlierTry]] = {}
         for call in self.earlier:
             kind, name, _ = call.signature
             for digest in call.arguments:
@@ -151,7 +151,7 @@ class Ledger(Original):
         return found
 
     @cached_property
-    def effects(self) -> list[EarlierCall]:
+    def effects(self) -> list[CallOfEarlierTry]:
         return [call for call in self.earlier if call.guards]
 
     @cached_property
@@ -176,7 +176,7 @@ class MadeCall(NamedTuple):
     call: Call
     kind: Kind
     after: int
-    replaces: EarlierCall | None
+    replaces: CallOfEarlierTry | None
 
 
 class Progress:
@@ -235,20 +235,20 @@ class Progress:
         self._used.subtract(self._matches.pop(place, ()))
         self.world ^= self._changes.pop(place, 0)
 
-    def unused(self, signature: Signature, journal: str) -> list[EarlierCall]:
+    def unused(self, signature: Signature, journal: str) -> list[CallOfEarlierTry]:
         """Return the equal calls that the try has not used. Those of the same journal come first."""
         left = [call for call in self._ledger.equal.get(signature, ()) if self._used[call.source] <= 0]
         return sorted(left, key=lambda call: not call.place.startswith(journal))
 
-    def unmatched(self) -> list[EarlierCall]:
+    def unmatched(self) -> list[CallOfEarlierTry]:
         """Return the effects that only other tries have made."""
         left = (call for call in self._ledger.effects if self._used[call.source] <= 0)
         return [call for call in left if call.signature[1] not in self.harmless]
 
-    def later_writes(self) -> list[EarlierCall]:
+    def later_writes(self) -> list[CallOfEarlierTry]:
         """Return the writes with which other tries may have overwritten one that this try has reused."""
         reused_tools: set[str] = set()
-        later: list[EarlierCall] = []
+        later: list[CallOfEarlierTry] = []
         for call in self._ledger.earlier:
             if call.kind != "write":
                 continue
@@ -300,7 +300,7 @@ class Progress:
             self.change_world(place, source_of(call))
         return MadeCall(call, kind, after, replaced)
 
-    def _replaced_by(self, call: Call, signature: Signature, kind: Kind) -> EarlierCall | None:
+    def _replaced_by(self, call: Call, signature: Signature, kind: Kind) -> CallOfEarlierTry | None:
         equal = self.unused(signature, journal_of(call.run))
         if kind in (*EFFECTS, "decision"):  # it would have received an equal call's outcome, unless it had asked
             return next(iter(equal), None)
@@ -513,13 +513,13 @@ class LedgerBuilder:
         return data
 
 
-def _entry_of(item: MadeCall, approval: Call | None) -> EarlierCall:
+def _entry_of(item: MadeCall, approval: Call | None) -> CallOfEarlierTry:
     call = item.call
     code = code_of(call)
     effect_key = _effect_key(call)
     frozen = originals.frozen_call(call, ())
     fields: dict[str, Any] = {**vars(frozen), "source": source_of(call), "input": None, "ended": 0}
-    entry = EarlierCall.model_construct(**fields, kind=item.kind, after=item.after)
+    entry = CallOfEarlierTry.model_construct(**fields, kind=item.kind, after=item.after)
     entry.made_by = code.made_by if code else None
     entry.guards = item.kind in EFFECTS or (item.replaces is not None and item.replaces.guards)
     if entry.guards or item.kind == "write":
@@ -535,7 +535,7 @@ def _entry_of(item: MadeCall, approval: Call | None) -> EarlierCall:
     return entry
 
 
-def _may_drop(entry: EarlierCall, call: Call) -> bool:
+def _may_drop(entry: CallOfEarlierTry, call: Call) -> bool:
     """Return True for a read with large values, unless it is cached, was edited by a reviewer or may ask a model."""
     code = code_of(call)
     if entry.kind != "read" or entry.guards or entry.changes or code is None or code.cache:
@@ -544,7 +544,7 @@ def _may_drop(entry: EarlierCall, call: Call) -> bool:
     return is_large and (originals.runs_code(call) or not entry.has_asked)
 
 
-def _note_changes(entry: EarlierCall, call: Call, approval: Call) -> None:
+def _note_changes(entry: CallOfEarlierTry, call: Call, approval: Call) -> None:
     question = approval.events[0].record
     answer = approval.events[-1].record
     if isinstance(question, Question) and isinstance(answer, Answer):
@@ -563,7 +563,9 @@ def _label_of(call: Call) -> str:
     return text if len(text) <= _LABEL else f"{text[:_LABEL]}…"
 
 
-def _without_oldest(entries: Iterable[EarlierCall], recent: Collection[str], excess: int) -> Iterator[EarlierCall]:
+def _without_oldest(
+    entries: Iterable[CallOfEarlierTry], recent: Collection[str], excess: int
+) -> Iterator[CallOfEarlierTry]:
     for entry in entries:
         if excess > 0 and entry.kind in ("reply", "read", "write") and entry.source not in recent:
             excess -= len(entry.model_dump_json(exclude_defaults=True))

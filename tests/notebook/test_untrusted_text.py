@@ -35,7 +35,7 @@ from pydantic_evals import Case, Dataset
 import pytest
 from agentbook import ModelReply, RunHalted, workflow
 from agentbook.base.state.values import StoredValue
-from agentbook.crashlab.trials import CallCounts, Exploration, Trial
+from agentbook.crashlab.trials import CallsByName, Exploration, Trial
 from agentbook.crashlab.tutorial import fence
 from agentbook.durable.calls.rereads import Checked
 from agentbook.notebook.widgets import RunCard
@@ -138,7 +138,7 @@ forgery = agentbook.load(kept.export(f"{NAME}-state.jsonl"))
 for record in forgery.journal():
     if record.kind == "tool.result":
         record.changed.update({EVIL: forged, LINE: forged, f"f{EVIL}": forged.model_copy(update={"kind": "function"})})
-trial = Trial(None, True, CallCounts({EVIL: 1}), "failed", loaded, halted.timeline, EVIL)
+trial = Trial(None, True, CallsByName({EVIL: 1}), "failed", loaded, halted.timeline, EVIL)
 dataset = Dataset(name=EVIL, cases=[Case(name=EVIL, inputs=EVIL, expected_output=EVIL)])
 '''
 

@@ -48,7 +48,7 @@ class _StoppedError(Exception):
 
 
 @dataclass
-class _Outcome:
+class _KernelOutcome:
     """What a kernel has done with one piece of code.
 
     Attributes:
@@ -72,7 +72,7 @@ async def execute(code: str, seconds: float | None, env: Sequence[str]) -> str:
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(execute(code, seconds, env), loop))
     if scope.packed:
         raise UsageError("A tool can call the Python tool only once. Join the pieces of code, or make two calls.")
-    call = _Call(scope, code, seconds, env)
+    call = _CodeCall(scope, code, seconds, env)
     outcome = await call.outcome()
     if not outcome.has_started:  # the kernel was killed while it was idle
         outcome = await call.outcome()
@@ -100,7 +100,7 @@ async def execute(code: str, seconds: float | None, env: Sequence[str]) -> str:
     return "\n".join(["\n".join(filter(None, [*texts, summary])) or "[No output.]", *notes])
 
 
-class _Call:
+class _CodeCall:
     """Executes code on the state of a scope."""
 
     def __init__(self, scope: StateScope, code: str, seconds: float | None, env: Sequence[str]) -> None:
@@ -115,12 +115,12 @@ class _Call:
         if stored is not None:
             self._before = Manifest.model_validate_json(unpack(folders.KERNEL, stored, scope.objects))
 
-    async def outcome(self) -> _Outcome:
+    async def outcome(self) -> _KernelOutcome:
         writer = self._scope.writer
         kernels = KernelPool.of(writer.connection)
         async with kernels.lend(writer.place.run, self._before.history, writer.redactor) as kernel:
             is_restored = kernel.values is None and bool(self._before.history)
-            outcome = _Outcome(gone=self._gone(is_restored=is_restored))
+            outcome = _KernelOutcome(gone=self._gone(is_restored=is_restored))
             try:
                 await self._converse(kernel, outcome, is_restored=is_restored)
             except (_StoppedError, EOFError, OSError, ValueError) as error:
@@ -132,14 +132,14 @@ class _Call:
         return outcome
 
     def _gone(self, *, is_restored: bool) -> list[str] | None:
-        """Return `_Outcome.gone`. A model also learns of a restart that only a sub-agent has met so far."""
+        """Return `_KernelOutcome.gone`. A model also learns of a restart that only a sub-agent has met so far."""
         before = self._before
         if is_restored:
             return list(dict.fromkeys(before.gone + before.unstored))
         knows = not before.told or any(f"{self._agent}~".startswith(f"{agent}~") for agent in before.told)
         return None if knows else before.gone
 
-    async def _converse(self, kernel: KernelProcess, outcome: _Outcome, *, is_restored: bool) -> None:
+    async def _converse(self, kernel: KernelProcess, outcome: _KernelOutcome, *, is_restored: bool) -> None:
         try:
             async with asyncio.timeout(_TRANSFER_SECONDS):
                 await in_thread(lambda: kernel.begin(self._request(kernel), self._scope.objects))
@@ -278,7 +278,7 @@ def _failure(error: Exception, exit_code: int | None) -> tuple[str, str]:
     return "ProcessEnded", f"The Python process ended with exit code {exit_code}: it has exited, crashed or was killed."
 
 
-def _summary(before: Mapping[str, StoredValue], outcome: _Outcome) -> str:
+def _summary(before: Mapping[str, StoredValue], outcome: _KernelOutcome) -> str:
     changes = folders.without_internal(outcome.changes)
     packed = {name: value.stored for name, value in changes.items() if value is not None}
     unstored = outcome.reply.manifest.unstored if outcome.reply.manifest else []

@@ -128,7 +128,7 @@ def join(variables: dict[str, object], links: Iterable[Link]) -> list[tuple[obje
     Returns:
         Each link that has a place in these variables, with its object.
     """
-    tree = _Tree(variables)
+    tree = _Places(variables)
     joined: list[tuple[object, Link]] = []
     for link in links:
         present = []
@@ -145,7 +145,7 @@ def join(variables: dict[str, object], links: Iterable[Link]) -> list[tuple[obje
     return joined
 
 
-class _Tree:
+class _Places:
     """Reads and replaces the objects at places."""
 
     def __init__(self, variables: dict[str, object]) -> None:

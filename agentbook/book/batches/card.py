@@ -86,7 +86,7 @@ class _Cell(NamedTuple):
         return joined("".join(starmap(in_text, _edits(self.was, self.text))), self.note)
 
 
-class _Layout(NamedTuple):
+class _TableLayout(NamedTuple):
     """The columns that the rows of a batch need at the moment."""
 
     answer: AnswerColumns
@@ -410,7 +410,7 @@ class BatchCard:
     def _started(self) -> list[BatchRow]:
         return [row for row in self._batch.rows if row.status not in (None, "skipped") or row.is_started]
 
-    def _rows(self, layout: _Layout, text: str = "") -> list[BatchRow]:
+    def _rows(self, layout: _TableLayout, text: str = "") -> list[BatchRow]:
         rows = self._started()
         wanted = text.casefold().split()
         if wanted:
@@ -420,7 +420,7 @@ class BatchCard:
             rows.sort(key=lambda row: _CHANGES.index(self._change(row)))
         return rows
 
-    def _contains(self, row: BatchRow, layout: _Layout, wanted: Sequence[str]) -> bool:
+    def _contains(self, row: BatchRow, layout: _TableLayout, wanted: Sequence[str]) -> bool:
         texts = [f"{cell.was or ''} {cell.text} {cell.note}" for cell in self._cells(row, layout)]
         shown = " ".join([_name(row), *texts]).casefold()
         return all(word in shown or word == row.run.casefold() for word in wanted)
@@ -439,16 +439,16 @@ class BatchCard:
             return _Verdict(2, "with a warning", "!", "again")
         return _FINISHED
 
-    def _layout(self) -> _Layout:
+    def _layout(self) -> _TableLayout:
         rows = self._batch.rows
         answers = [flattened(row.output) for row in rows if row.output is not None]
         earlier = (flattened(row.before.output) for row in rows if row.before and row.has_other_result)
         answer = columns_for(answers, earlier)
         if not answer.paths:
-            return _Layout(answer, self._is_evaluation)
-        return _Layout(answer, any(row.expected is not None and not _expected_fields(row) for row in rows))
+            return _TableLayout(answer, self._is_evaluation)
+        return _TableLayout(answer, any(row.expected is not None and not _expected_fields(row) for row in rows))
 
-    def _columns(self, layout: _Layout) -> list[str]:
+    def _columns(self, layout: _TableLayout) -> list[str]:
         columns = ["case" if self._is_evaluation else "input", *map(_heading, layout.answer.paths)]
         if layout.answer.has_rest:
             columns.append("other output" if layout.answer.paths else "output")
@@ -457,7 +457,7 @@ class BatchCard:
         columns.append("score" if self._is_evaluation else "status")
         return columns if self._is_comparison else [*columns, "tools"]
 
-    def _cells(self, row: BatchRow, layout: _Layout) -> list[_Cell]:
+    def _cells(self, row: BatchRow, layout: _TableLayout) -> list[_Cell]:
         """Return the cells that follow a row's name."""
         verdict = self._verdict(row)
         is_current = row.number == self._batch.number
@@ -498,7 +498,7 @@ class BatchCard:
             return "now passes" if now == _PASSED else "now fails"
         return f"{now.word} (was {before.word})"
 
-    def _table(self, rows: Sequence[BatchRow], layout: _Layout, chats: Mapping[str, str] | None = None) -> str:
+    def _table(self, rows: Sequence[BatchRow], layout: _TableLayout, chats: Mapping[str, str] | None = None) -> str:
         if not rows:
             return ""
         columns = list(map(escape, self._columns(layout)))

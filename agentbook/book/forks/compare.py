@@ -53,7 +53,7 @@ class _Arguments(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class _Outline:
+class _ComparedRun:
     """The parts of one run that are compared. `tokens` and `cost` omit the replies that a fork copied.
 
     `setup` holds the input and the request's sections for the run's own agent (""), and for each sub-agent by name.
@@ -109,7 +109,7 @@ class Comparison:
             run. None if the runs make the same calls, or if the second only adds calls at the end.
     """
 
-    def __init__(self, runs: Sequence[_Outline]) -> None:
+    def __init__(self, runs: Sequence[_ComparedRun]) -> None:
         self._runs = runs
         compared = [_side_by_side(runs[0], other) for other in runs[1:]]
         self._views = [
@@ -210,7 +210,7 @@ def compare_named(runs: Mapping[str, Run], messages: Mapping[str, str] | None = 
     return Comparison([replace(_outline(run, messages.get(run.id)), id=name) for name, run in runs.items()])
 
 
-def _outline(handle: Comparable, message: str | None = None) -> _Outline:
+def _outline(handle: Comparable, message: str | None = None) -> _ComparedRun:
     run = as_loaded(handle)
     snapshot = run.snapshot.shown
     calls = [call for call in run.calls() if not _repeats_answer(call)]
@@ -225,7 +225,7 @@ def _outline(handle: Comparable, message: str | None = None) -> _Outline:
     if any(isinstance(event.record, Stopped) and event.seq > last_call for event in history.events):
         answer = "(stopped)"
     seconds = history.totals.seconds
-    outline = _Outline(snapshot.run, snapshot, _setup_of(snapshot, calls), calls, output, answer, seconds)
+    outline = _ComparedRun(snapshot.run, snapshot, _setup_of(snapshot, calls), calls, output, answer, seconds)
     exchanges = by_message(calls)
     if message is None or message not in exchanges or len(exchanges) == 1:
         return outline
@@ -237,7 +237,7 @@ def _repeats_answer(call: Call) -> bool:
     return call.kind == "tool" and call.name == FINAL_ANSWER and call.status == "completed"
 
 
-def _limited(run: _Outline, calls: list[Call]) -> _Outline:
+def _limited(run: _ComparedRun, calls: list[Call]) -> _ComparedRun:
     """Return the outline of some consecutive exchanges of a conversation. Its duration is the sum of their calls."""
     if not run.calls:
         return run
@@ -293,7 +293,7 @@ def _last_reply(calls: Sequence[Call], default: object = "(no answer)") -> objec
             return _outcome(reply)
 
 
-def _side_by_side(first: _Outline, second: _Outline) -> tuple[SideBySide, str | None]:
+def _side_by_side(first: _ComparedRun, second: _ComparedRun) -> tuple[SideBySide, str | None]:
     """Compare two runs up to the answer to the last message that has a counterpart in both."""
     left_end, right_end = _shared_lengths(first.calls, second.calls)
     left_rest = first.calls[left_end:]
@@ -332,7 +332,7 @@ def _follow_ups(calls: Sequence[Call]) -> tuple[str, ...]:
     return tuple(_described(call) for call in calls if is_follow_up(call))
 
 
-def _up_to(run: _Outline, end: int) -> _Outline:
+def _up_to(run: _ComparedRun, end: int) -> _ComparedRun:
     part = _limited(run, run.calls[:end])
     if part.status != "completed":
         return part
@@ -347,7 +347,7 @@ def _further(side: str, calls: Sequence[Call]) -> str:
     return f"Not compared: the {side} run has {count}, {lead}{_quoted(message)}."
 
 
-def _call_by_call(first: _Outline, second: _Outline) -> tuple[SideBySide, str | None]:
+def _call_by_call(first: _ComparedRun, second: _ComparedRun) -> tuple[SideBySide, str | None]:
     setup = list(_setup_changes(first, second))
     calls = list(_matched(_comparable_calls(first, second), _comparable_calls(second, first)))
     before = Counter(map(_arguments, first.calls))
@@ -375,7 +375,7 @@ def _typed(answer: object) -> JsonValue:
     return json.loads(json.dumps(_without_binary(answer), default=repr))
 
 
-def _setup_changes(first: _Outline, second: _Outline) -> Iterator[Pair]:
+def _setup_changes(first: _ComparedRun, second: _ComparedRun) -> Iterator[Pair]:
     for agent, old in sorted(first.setup.items()):
         new = second.setup.get(agent, old)
         for section in old | new:
@@ -384,7 +384,7 @@ def _setup_changes(first: _Outline, second: _Outline) -> Iterator[Pair]:
                 yield Pair(label, old.get(section), new.get(section))
 
 
-def _comparable_calls(run: _Outline, other: _Outline) -> list[Call]:
+def _comparable_calls(run: _ComparedRun, other: _ComparedRun) -> list[Call]:
     """Omit the approvals that the other run did not need, because it is a fork that did not execute those calls."""
     not_needed = {f"{call.position}/approval" for call in other.calls if call.source}
     not_needed -= {call.position for call in other.calls}

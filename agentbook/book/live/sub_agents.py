@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass
-class _SubAgent:
+class _SubAgentTimeline:
     builder: TimelineBuilder = field(default_factory=lambda: TimelineBuilder(History()))
     facts: RunFacts = field(default_factory=RunFacts)
     timeline: Timeline | None = None  # as built since the last read
@@ -39,7 +39,7 @@ class FollowedSubAgents:
         self.records = 0
         self._add = add
         self._core = core
-        self._known: dict[str, _SubAgent] = {}
+        self._known: dict[str, _SubAgentTimeline] = {}
 
     async def read(self, history: History, root_status: str) -> None:
         """Read the new records of each sub-agent below `history` that may have some."""
@@ -47,7 +47,7 @@ class FollowedSubAgents:
         compensated = {event.record.of for event in history.rollbacks if isinstance(event.record, SagaCompensated)}
         for run, call in calls.items():
             if run not in self._known:
-                self._known[run] = _SubAgent()
+                self._known[run] = _SubAgentTimeline()
             agent = self._known[run]
             # A sub-agent that has ended gets more records only if it is called again, or by a rollback.
             rollback = (root_status, compensated.isdisjoint(call.seqs)) if history.rollbacks else None
@@ -72,7 +72,7 @@ class FollowedSubAgents:
             built = agent.timeline = agent.builder.build(replace(agent.facts, no_holder=no_holder))
         return Timeline(built.head, built.history, built.facts)  # another thread may be reading the children of `built`
 
-    async def _read_one(self, run: str, agent: _SubAgent) -> None:
+    async def _read_one(self, run: str, agent: _SubAgentTimeline) -> None:
         connection = self._core.connection
         versioned = await storage.load(connection, run)
         if versioned is None:

@@ -29,7 +29,7 @@ _POLL_SECONDS = 0.2
 _LONGEST_NAME = 48  # so that a try's suffix fits in a run id
 
 
-class _Session(threading.local):
+class _ServedSession(threading.local):
     """The session that a thread of marimo serves.
 
     Attributes:
@@ -42,7 +42,7 @@ class _Session(threading.local):
         self.names: dict[str, Any] = {}
 
 
-_session = _Session()
+_session = _ServedSession()
 
 
 def marimo_mode() -> str | None:

@@ -24,7 +24,7 @@ from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.gate import Use
 from agentbook.durable.calls.holds import Hold, KeyHalt
 from agentbook.durable.journal import effect_ledger
-from agentbook.durable.journal.effect_ledger import FREE, UNDECIDED, Entry, KeyState
+from agentbook.durable.journal.effect_ledger import FREE, UNDECIDED, KeyEntry, KeyState
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.records import BusyKey, timestamp
 
@@ -55,7 +55,7 @@ class Busy(NamedTuple):
 
 
 class _Digests(NamedTuple):
-    """What the ledger stores about a call. See `Entry`."""
+    """What the ledger stores about a call. See `KeyEntry`."""
 
     token: str
     arguments: str
@@ -131,11 +131,11 @@ def _may_take(writer: Writer, state: KeyState) -> bool:
     return state.status in FREE or is_own_reservation
 
 
-def _next_entry(writer: Writer, effect: Effect, digests: _Digests, previous: KeyState | None) -> Entry:
+def _next_entry(writer: Writer, effect: Effect, digests: _Digests, previous: KeyState | None) -> KeyEntry:
     request = digests.request
     if previous is not None and _is_same_step(writer, effect, digests, previous):
         request = previous.entry.request  # a retry keeps its idempotency key
-    entry = Entry(
+    entry = KeyEntry(
         run=writer.place.run,
         step=writer.place.step,
         claim=writer.claim,
@@ -168,7 +168,7 @@ def _generation(previous: KeyState, request: str) -> dict[str, object]:
     return {"generation": entry.generation, "failed_request": failed_request}
 
 
-async def _reserve(writer: Writer, token: str, entry: Entry, previous: KeyState | None) -> None:
+async def _reserve(writer: Writer, token: str, entry: KeyEntry, previous: KeyState | None) -> None:
     """Reserve a key for the writer's next record. The caller holds the writer's lock."""
     if previous is not None and previous.status == "reserved" and previous.entry.after != writer.tail:
         raise _KeyTakenError  # the reservation was a sibling's, which has written its intent since

@@ -41,7 +41,7 @@ _SCHEMA_TYPES = {"integer": int, "number": float, "boolean": bool, "date": date,
 
 
 class Effect(NamedTuple):
-    """A call's key, with the name of its function and its arguments. The other fields are those of `Entry`."""
+    """A call's key, with the name of its function and its arguments. The other fields are those of `KeyEntry`."""
 
     key: str
     function: str

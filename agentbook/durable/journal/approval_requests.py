@@ -217,7 +217,7 @@ def without_warning(prompt: str) -> str:
     return recorded if last.startswith(MIXED_SCRIPTS) else prompt
 
 
-class ApprovalRequest(NamedTuple):
+class ApprovalPrompt(NamedTuple):
     """The parts of an `approval_prompt`. `reason` and `warning` may be empty."""
 
     name: str
@@ -227,7 +227,7 @@ class ApprovalRequest(NamedTuple):
 
 
 @lru_cache(maxsize=32)  # live views poll the pending approvals
-def read_prompt(prompt: str) -> ApprovalRequest | None:
+def read_prompt(prompt: str) -> ApprovalPrompt | None:
     """Split a prompt into its parts. Views use the prompt, because it is the one form that every approval records.
 
     Return None unless every character is accounted for, as when redaction has replaced a part of an escape.
@@ -239,7 +239,7 @@ def read_prompt(prompt: str) -> ApprovalRequest | None:
         if question.endswith(_LONG_QUESTION) and "(" not in question:
             name = question.removesuffix(_LONG_QUESTION)
             reason = details.pop(0) if details and not _PATH.match(details[0]) else ""
-            return ApprovalRequest(name, read_arguments(details), reason, warning)
+            return ApprovalPrompt(name, read_arguments(details), reason, warning)
         name, _, rest = question.partition("(")
         lines: list[str] = []
         while not rest.startswith(") run?"):
@@ -247,7 +247,7 @@ def read_prompt(prompt: str) -> ApprovalRequest | None:
             lines.append(rest[:end])
             rest = rest[end:].removeprefix(", ")
         reason = " ".join([rest.removeprefix(") run?").removeprefix(" (").removesuffix(")"), *details])
-        return ApprovalRequest(name, read_arguments(lines), reason.strip(), warning)
+        return ApprovalPrompt(name, read_arguments(lines), reason.strip(), warning)
     except ValueError:
         return None
 

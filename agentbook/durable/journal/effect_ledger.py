@@ -77,7 +77,7 @@ _READ_LIMITS = (4, 256, None)
 """How many of the owner's records to read in each try. An outcome usually follows its intent closely."""
 
 
-class Entry(BaseModel, frozen=True, defer_build=codec.DEFER_BUILD):
+class KeyEntry(BaseModel, frozen=True, defer_build=codec.DEFER_BUILD):
     """The reservation of a key for the record that follows sequence `after` in a journal. It holds no user data.
 
     Attributes:
@@ -122,7 +122,7 @@ class KeyState:
     """
 
     token: str
-    entry: Entry
+    entry: KeyEntry
     seq: int
     status: KeyStatus
     intent: Start | None = None
@@ -182,7 +182,7 @@ async def token_of(connection: Connection, text: str) -> str:
     return digest.hex()[:32]
 
 
-async def swap(connection: Connection, token: str, entry: Entry, expect: int) -> bool:
+async def swap(connection: Connection, token: str, entry: KeyEntry, expect: int) -> bool:
     """Replace the entry at sequence `expect`. After False, which may also follow a lost ack, read the key again."""
     data = entry.model_dump_json(exclude_defaults=True).encode()
     try:
@@ -252,16 +252,16 @@ async def latest_keyed_intent(connection: Connection, run: str, step: str, call:
     return None
 
 
-def entry_in(stored: Stored) -> Entry | None:
+def entry_in(stored: Stored) -> KeyEntry | None:
     """Return the entry in a message of the ledger, or None if the message is the ledger's salt."""
     if stored.subject.endswith(f".{_SALT}"):
         return None
-    return Entry.model_validate_json(stored.data)
+    return KeyEntry.model_validate_json(stored.data)
 
 
-async def newest_entries(connection: Connection) -> dict[str, Entry]:
+async def newest_entries(connection: Connection) -> dict[str, KeyEntry]:
     """Return the newest entry of every key, by token."""
-    entries: dict[str, Entry] = {}
+    entries: dict[str, KeyEntry] = {}
     async for stored in connection.read(JOURNAL, connection.names.once("*")):
         entry = entry_in(stored)
         if entry is not None:
@@ -272,7 +272,7 @@ async def newest_entries(connection: Connection) -> dict[str, Entry]:
 async def count_releases(connection: Connection, key: str) -> int:
     token = await token_of(connection, key)
     stored = await connection.last(JOURNAL, connection.names.once(token), rare=True)
-    return 0 if stored is None else Entry.model_validate_json(stored.data).releases
+    return 0 if stored is None else KeyEntry.model_validate_json(stored.data).releases
 
 
 async def read_key(connection: Connection, token: str) -> KeyState | None:
@@ -288,7 +288,7 @@ async def read_key(connection: Connection, token: str) -> KeyState | None:
 
 
 async def _state_of(connection: Connection, token: str, stored: Stored) -> KeyState:
-    entry = Entry.model_validate_json(stored.data)
+    entry = KeyEntry.model_validate_json(stored.data)
     reserved = KeyState(token, entry, stored.seq, "reserved")
     if entry.settled is None:
         return await _read_owner(connection, reserved)
@@ -335,7 +335,7 @@ def _is_final(state: KeyState) -> bool:
 
 
 def _derive(reserved: KeyState, records: Sequence[Record]) -> KeyState:
-    """Derive the state of an entry from its owner's records, which start at `Entry.after`."""
+    """Derive the state of an entry from its owner's records, which start at `KeyEntry.after`."""
     entry = reserved.entry
     if not records or records[0].seq != entry.after:
         return replace(reserved, status="unknown")  # missing history proves nothing
@@ -423,7 +423,7 @@ async def _run_has_ended(connection: Connection, run: str) -> bool:
     return snapshot is None or from_json(snapshot.data).get("status") in TERMINAL
 
 
-async def _root_saga_has_ended(connection: Connection, entry: Entry) -> bool:
+async def _root_saga_has_ended(connection: Connection, entry: KeyEntry) -> bool:
     """Return whether the saga around a sub-agent's call has ended."""
     stored = await connection.last(JOURNAL, connection.names.journal(root_of(entry.run), "*"))
     if stored is None:
@@ -469,7 +469,7 @@ async def _audit_intent(connection: Connection, token: str, intent: Start, after
         stored = await connection.next(JOURNAL, connection.names.once(token), start)
         if stored is None or stored.seq > intent.seq:
             return "which it had not reserved"
-        entry = Entry.model_validate_json(stored.data)
+        entry = KeyEntry.model_validate_json(stored.data)
         if (entry.claim, entry.after) == (intent.claim, after):
             break
         previous = stored

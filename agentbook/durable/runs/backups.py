@@ -75,7 +75,7 @@ class _Entry(_Part):
         return known and one_line and re.fullmatch(rf"{re.escape(prefix)}\.\S+", self.subject) is not None
 
 
-class _Tree(_Part):
+class _TreeAtCut(_Part):
     """A run and its sub-agents at the moment when the journal stream was at sequence `upto`."""
 
     upto: int = 0
@@ -103,7 +103,7 @@ class Contents(_Header):
     namespace: str | None
     book_id: str
     upto: int
-    trees: dict[str, _Tree]
+    trees: dict[str, _TreeAtCut]
     dead: list[_Entry]
     states: dict[str, Json]
 
@@ -158,7 +158,7 @@ async def _write(connection: Connection, file: IO[bytes], place: str) -> Content
     return contents
 
 
-def _is_purged(tree: _Tree) -> bool:
+def _is_purged(tree: _TreeAtCut) -> bool:
     for subject, entry in tree.runs.items():
         with suppress(JournalError):  # an unreadable snapshot is no tombstone
             if storage.decode_snapshot(entry.data, subject.rpartition(".")[2]).status == "purged":
@@ -168,7 +168,7 @@ def _is_purged(tree: _Tree) -> bool:
 
 class _Changes:
     def __init__(self, connection: Connection) -> None:
-        self.trees: defaultdict[str, _Tree] = defaultdict(_Tree)
+        self.trees: defaultdict[str, _TreeAtCut] = defaultdict(_TreeAtCut)
         self._connection = connection
         self._reached = {RUNS: 0, INPUTS: 0}
 
@@ -196,15 +196,17 @@ class _Changes:
                 return changed
 
 
-async def _cut(connection: Connection, changes: _Changes) -> dict[str, _Tree]:
+async def _cut(connection: Connection, changes: _Changes) -> dict[str, _TreeAtCut]:
     """Capture each run tree's snapshots and inputs with a journal sequence, retrying trees that change meanwhile."""
-    trees: dict[str, _Tree] = {}
+    trees: dict[str, _TreeAtCut] = {}
     remaining = await changes.read()
     while remaining:
         upto = await _last(connection, JOURNAL)
         changed = await changes.read()
         for root in remaining - changed:
-            trees[root] = _Tree(upto=upto, runs={**changes.trees[root].runs}, inputs={**changes.trees[root].inputs})
+            trees[root] = _TreeAtCut(
+                upto=upto, runs={**changes.trees[root].runs}, inputs={**changes.trees[root].inputs}
+            )
         remaining &= changed
     return trees
 
@@ -335,7 +337,7 @@ async def _delete(connection: Connection, base: str) -> None:
         await connection.api.call(f"STREAM.DELETE.{connection.names.stream(base)}", timeout=30.0)
 
 
-async def _put_tree(connection: Connection, tree: _Tree, contents: Contents) -> None:
+async def _put_tree(connection: Connection, tree: _TreeAtCut, contents: Contents) -> None:
     """Store a run tree's inputs and snapshots under new sequences. Unreadable ones are copied unchanged."""
     inputs: list[tuple[int, _Entry, bytes]] = []
     for entry in tree.inputs.values():

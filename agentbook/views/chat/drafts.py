@@ -101,7 +101,7 @@ class _Text:
 
 
 @dataclass(slots=True)
-class _Call:
+class _CallStreams:
     """The streams of one call, of which the last has grown last."""
 
     streams: dict[PreviewKind, _Text] = field(default_factory=dict[PreviewKind, _Text])
@@ -136,7 +136,7 @@ class Drafts:
         self._histories = histories
         self._listeners: dict[str, Listener] = {}
         self._read: dict[str, int] = {}
-        self._calls: dict[tuple[str, str, str | int], _Call] = {}
+        self._calls: dict[tuple[str, str, str | int], _CallStreams] = {}
         self._early: deque[Preview] = deque(maxlen=_MOST_EARLY)
 
     def receive(self, preview: Preview) -> bool:
@@ -148,7 +148,7 @@ class Drafts:
             return False
         if not listener.accepts(preview):
             return False
-        return self._calls.setdefault((preview.run, preview.step, preview.source), _Call()).add(preview)
+        return self._calls.setdefault((preview.run, preview.step, preview.source), _CallStreams()).add(preview)
 
     def _catch_up(self, run: str) -> None:
         """Read a run's new records, drop the streams that they replace, and accept the chunks that overtook them."""
@@ -175,7 +175,7 @@ class Drafts:
             self._catch_up(run)
         return tuple(self._in_flight("/".join(map(str, key)), call) for key, call in self._calls.items())
 
-    def _in_flight(self, id_: str, call: _Call) -> InFlight:
+    def _in_flight(self, id_: str, call: _CallStreams) -> InFlight:
         of = next(iter(call.streams.values())).of
         history = self._histories.get(of.run) or History()
         is_model = "printed" not in call.streams and (call.streams.keys() != {"text"} or is_own_reply(of.name))
@@ -206,7 +206,7 @@ class Drafts:
         )
 
 
-def _doing(call: _Call) -> str:
+def _doing(call: _CallStreams) -> str:
     kinds = [kind for kind in call.streams if kind != "request"]
     if kinds[-1:] == ["reasoning"]:
         return "thinking"
@@ -228,7 +228,7 @@ def _provider_tool(lines: str) -> str:
     return ""
 
 
-def _ms_until_reply(call: _Call) -> float | None:
+def _ms_until_reply(call: _CallStreams) -> float | None:
     try:
         starts = {kind: datetime.fromisoformat(stream.of.since) for kind, stream in call.streams.items()}
     except ValueError:

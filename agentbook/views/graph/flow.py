@@ -81,7 +81,7 @@ class Item:
         self.tone = min(self.tone, tone, key=_TONES.index)
 
 
-class Part(NamedTuple):
+class TenureItems(NamedTuple):
     """The items of a `Tenure`. `frame` names its process, and is empty if no other process has taken the run over."""
 
     fence: Item | None
@@ -94,7 +94,7 @@ class Flow(NamedTuple):
     """All items of a run and its sub-agents. `lacks_starts` is as in `Tenure`."""
 
     start: Item
-    parts: list[Part]
+    parts: list[TenureItems]
     status: Item
     lacks_starts: bool
 
@@ -105,12 +105,14 @@ def flow_of(timeline: Timeline) -> Flow:
     tenures = tenures_of(root, timeline.story())
     reader = _ItemReader(timeline, tenures)
     has_frames = any(handover.ended != "released" for handover in root.handovers)
-    parts: list[Part] = []
+    parts: list[TenureItems] = []
     for tenure in tenures:
         fence = _fence(tenure.handover, root) if tenure.handover else None
         noun = "process" if len(tenure.processes) == 1 else "processes"
         frame = f"{noun} {words.spans(tenure.processes)}" if has_frames else ""
-        parts.append(Part(fence, frame, reader.items(tenure.intervals), list(map(reader.refusal, tenure.refusals))))
+        parts.append(
+            TenureItems(fence, frame, reader.items(tenure.intervals), list(map(reader.refusal, tenure.refusals)))
+        )
     fork = timeline.facts.fork
     if fork and fork.of:
         _mark_fork_point(parts, fork.of)
@@ -262,7 +264,7 @@ def _fence(handover: Handover, history: History) -> Item:
     return item
 
 
-def _mark_fork_point(parts: list[Part], original: str) -> None:
+def _mark_fork_point(parts: list[TenureItems], original: str) -> None:
     for part in parts:
         for item in part.items:
             if item.call and item.kind != "input" and not item.call.is_copied:

@@ -14,7 +14,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from agentbook.base import system
-from agentbook.views.graph.flow import Flow, Item, Part, flow_of, label_of, merged, with_inner
+from agentbook.views.graph.flow import Flow, Item, TenureItems, flow_of, label_of, merged, with_inner
 from agentbook.views.graph.formats import COLUMN_WIDTH, INSIDE, Cluster, Direction, Edge, Graph, Node, Shape
 from agentbook.views.graph.order import fitted, stages_of, successions, widths_of
 from agentbook.views.timeline.run_timeline import Timeline
@@ -106,7 +106,7 @@ def _add_cluster(graph: Graph, label: str, parent: str | None = None, *, is_proc
     return cluster.id
 
 
-def _placeholder(part: Part) -> list[Item]:
+def _placeholder(part: TenureItems) -> list[Item]:
     """Return what the frame of a process shows instead of calls. A frame cannot be empty."""
     text = "only model calls" if part.items else "no recorded call"
     return [Item("nothing", text, 0, 1, tone="quiet")] if part.frame else []

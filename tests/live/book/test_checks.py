@@ -32,11 +32,11 @@ from agentbook.base.ids import CELL_REQUEST, OPENING
 from agentbook.base.wrappers import wrap_foreign
 from agentbook.book.checking import check
 from agentbook.book.starting import Starter
-from agentbook.book.tries import CurrentCode, Message, next_try
+from agentbook.book.tries import CurrentCode, TryMessage, next_try
 from agentbook.durable.runs import inputs
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.streams import INPUTS, JOURNAL, PAYLOADS, RUNS
-from agentbook.reuse.check import Check
+from agentbook.reuse.check import ExchangeCheck
 
 data: dict[str, object] = {}
 may_answer = threading.Event()
@@ -458,7 +458,9 @@ def test_a_try_from_a_follow_up_warns_that_it_keeps_the_old_initial_values(book)
     code = CurrentCode.of(clerk, {"table": [2]})
 
     with pytest.warns(AgentbookWarning, match="does not use your changed table"):
-        book.core.service.call(next_try, book.core, run.id, code, ["result read"], Message("stock", f"{CELL_REQUEST}0"))
+        book.core.service.call(
+            next_try, book.core, run.id, code, ["result read"], TryMessage("stock", f"{CELL_REQUEST}0")
+        )
 
 
 def conversation(book, clerk, texts, *, queued=False):
@@ -490,8 +492,10 @@ def test_in_run_all_a_check_continues_from_the_previous_one(book, agent, queued,
     run, messages = conversation(book, clerk, ["price", "price", "price", "stock"], queued=queued)
     data["stock"] = "0"
     turns = []
-    new_turn = Check._new_turn
-    monkeypatch.setattr(Check, "_new_turn", lambda self: turns.append(self.run.step.iteration) or new_turn(self))
+    new_turn = ExchangeCheck._new_turn
+    monkeypatch.setattr(
+        ExchangeCheck, "_new_turn", lambda self: turns.append(self.run.step.iteration) or new_turn(self)
+    )
 
     for message in messages[:-1]:
         assert verdict(book, run, clerk, message, in_run_all=True).checked.same == ("read",)

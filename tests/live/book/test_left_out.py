@@ -177,7 +177,7 @@ def test_a_try_that_keeps_a_steered_answer_says_nothing(book):
     first = steered(book)
     first.follow_up("Thanks.", request_id=f"{CELL_REQUEST}a")
     first.wait(DEADLINE)
-    edited = tries.Message("Bye.", f"{CELL_REQUEST}b", replaces=f"{CELL_REQUEST}a")
+    edited = tries.TryMessage("Bye.", f"{CELL_REQUEST}b", replaces=f"{CELL_REQUEST}a")
     agent = billing("Be brief.")
     core = book.core
 

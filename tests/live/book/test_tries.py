@@ -334,7 +334,7 @@ def test_an_edited_follow_up_keeps_the_answers_before_it(book, agent):
     log.clear()
     edited = wrap_foreign(agent("read", style="other"))
     code = tries.CurrentCode.of(edited)
-    message = tries.Message("d", f"{CELL_REQUEST}d", replaces=f"{CELL_REQUEST}c")
+    message = tries.TryMessage("d", f"{CELL_REQUEST}d", replaces=f"{CELL_REQUEST}c")
     core = book.core
 
     changes = core.service.call(tries.why_outdated, core, snapshot(first), code, message)
@@ -346,10 +346,12 @@ def test_an_edited_follow_up_keeps_the_answers_before_it(book, agent):
     assert log == ["request", "read", "request"]
     assert [effect.label for effect in reuse(second).other_effects] == ['mail(text="c")']
     assert (
-        core.service.call(tries.why_outdated, core, snapshot(second), code, tries.Message("d", message.request_id))
+        core.service.call(tries.why_outdated, core, snapshot(second), code, tries.TryMessage("d", message.request_id))
         == []
     )
-    assert core.service.call(tries.why_outdated, core, snapshot(second), code, tries.Message("a")) == ["instructions"]
+    assert core.service.call(tries.why_outdated, core, snapshot(second), code, tries.TryMessage("a")) == [
+        "instructions"
+    ]
 
 
 def test_run_it_again_executes_one_call_and_the_reads_after_it(book, agent):

@@ -304,7 +304,7 @@ def test_a_try_that_starts_at_an_edited_follow_up_leaves_the_cards_before_it_alo
     agent = planned_agent("read")
     first = answered(book, agent, "a", conversation=True)
     follow_up(first, "b")
-    message = tries.Message("d", f"{CELL_REQUEST}d", replaces=f"{CELL_REQUEST}b")
+    message = tries.TryMessage("d", f"{CELL_REQUEST}d", replaces=f"{CELL_REQUEST}b")
     core = book.core
     run_id, as_try = core.service.call(tries.next_try, core, "ask", tries.CurrentCode.of(agent), ["message"], message)
     Starter(core).start(agent, "a", run_id, None, None, {"conversation": True, "as_try": as_try}, detached=False)
