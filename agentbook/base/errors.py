@@ -145,6 +145,7 @@ __all__ = [
 
 
 def _render_traceback(error: BaseException) -> list[str]:
+    """Return the lines that IPython shows for an exception that has this function as `_render_traceback_`."""
     from agentbook.base import tracebacks  # deferred to keep ``import agentbook`` fast
 
     return tracebacks.rendered(error)
@@ -322,7 +323,7 @@ class StepMismatch(ReplayMismatch):
     def __init__(
         self, message: str, recorded: str, attempted: str, *, abandoned: bool = False, arguments: str = ""
     ) -> None:
-        JournalError.__init__(self, message)
+        JournalError.__init__(self, message)  # `ReplayMismatch` would build the message of a positional call
         self.position = recorded
         self.recorded = recorded
         self.attempted = attempted

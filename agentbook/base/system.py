@@ -60,7 +60,7 @@ INTERRUPT_SECONDS = 0.1 if sys.platform == "win32" else None
 JSON_LEVELS = 90 if sys.platform == "win32" else 128
 """The maximum nesting depth of a value in a record. pydantic's limit is 99 levels on Windows and 200 elsewhere."""
 
-_ORPHAN_MS = 5000
+_WATCH_MS = 5000
 _REMOVAL_ATTEMPTS = 5
 _DETACHED = "AGENTBOOK_DETACHED"
 _PR_SET_PDEATHSIG = 1
@@ -260,7 +260,7 @@ def birth(path: Path) -> int | None:
     if statx is None or statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, found) or not found[0] & _STATX_BTIME:
         return None
     seconds = ctypes.c_int64.from_buffer(found, 80).value
-    nanoseconds = seconds * 10**9 + found[22]
+    nanoseconds = seconds * 10**9 + found[22]  # tv_nsec, at byte 88
     return nanoseconds or None
 
 
@@ -326,7 +326,7 @@ def detach() -> None:
             os._exit(0)
         os.setsid()
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    elif os.environ.pop(_DETACHED, None) is None:
+    elif os.environ.pop(_DETACHED, None) is None:  # Windows cannot fork, so start a copy that finds this variable.
         python, variables = interpreter({**os.environ, _DETACHED: "1"})
         respawn = functools.partial(subprocess.Popen, [python, *sys.orig_argv[1:]], stdout=1, stderr=2, env=variables)
         detached = subprocess.DETACHED_PROCESS | subprocess.CREATE_NEW_PROCESS_GROUP
@@ -415,12 +415,12 @@ def shielded(command: Sequence[str]) -> Generator[list[str]]:
         yield [sys.executable, "-IS", str(Path(__file__).with_name("stand_in.py")), *command]
 
 
-class _Blocks(threading.local):
+class _InterruptBlocks(threading.local):
     count = 0
     """A thread's open `_kernel_interrupt_blocked` blocks. Those of different tasks can end in any order."""
 
 
-_blocks = _Blocks()
+_interrupt_blocks = _InterruptBlocks()
 
 
 @contextlib.contextmanager
@@ -429,13 +429,13 @@ def _kernel_interrupt_blocked() -> Generator[None]:
     if sys.platform == "win32" or not is_kernel():
         yield
         return
-    _blocks.count += 1
+    _interrupt_blocks.count += 1
     try:
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
         yield
     finally:
-        _blocks.count -= 1
-        if not _blocks.count:
+        _interrupt_blocks.count -= 1
+        if not _interrupt_blocks.count:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
 
 
@@ -580,7 +580,7 @@ if sys.platform == "win32":
             raise ctypes.WinError()
         return (c_void_p * 3)(3 * ctypes.sizeof(rights), rights, None)
 
-    def _suspended(thread: int) -> bool:
+    def _is_thread_suspended(thread: int) -> bool:
         import ctypes
 
         handle = ctypes.c_void_p(ctypes.windll.kernel32.OpenThread(_THREAD_QUERY_INFORMATION, False, thread))
@@ -596,7 +596,9 @@ if sys.platform == "win32":
             import ctypes
 
             super().__init__(command, **options)
-            ctypes.windll.kernel32.AssignProcessToJobObject(_job(), ctypes.c_void_p(vars(self)["_handle"]))
+            ctypes.windll.kernel32.AssignProcessToJobObject(
+                _job_of_this_process(), ctypes.c_void_p(vars(self)["_handle"])
+            )
 
         def __setattr__(self, name: str, value: object) -> None:
             if name == "returncode" and value == -KILLED:
@@ -608,7 +610,7 @@ if sys.platform == "win32":
                 _winapi.TerminateProcess(vars(self)["_handle"], -KILLED)
 
     @functools.cache
-    def _job() -> object:
+    def _job_of_this_process() -> object:
         """Create a job object that stays open until this process exits, at which point Windows kills its members."""
         return _new_job(_JOB_KILL_ON_CLOSE | _JOB_SILENT_BREAKAWAY)  # A supervisor started by a child survives.
 
@@ -625,7 +627,7 @@ if sys.platform == "win32":
 
 
 def kill(pid: int) -> None:
-    os.kill(pid, -KILLED)
+    os.kill(pid, -KILLED)  # 9 is SIGKILL. Windows has no such signal, and uses the number as the exit code.
 
 
 def suspend_self() -> None:
@@ -644,7 +646,7 @@ def is_suspended(pid: int) -> bool:
 
     try:
         if sys.platform == "win32":  # Windows suspends threads, not processes.
-            return {_suspended(thread.id) for thread in psutil.Process(pid).threads()} == {True}
+            return {_is_thread_suspended(thread.id) for thread in psutil.Process(pid).threads()} == {True}
         return psutil.Process(pid).status() == psutil.STATUS_STOPPED
     except psutil.Error:
         return False  # The process is exiting.
@@ -659,16 +661,17 @@ def end_with_stdin() -> None:
     if os.fork():
         os.close(read_end)
         return
-    # VS Code terminates a kernel's descendants, but a suspended process does not act on that.
+    # This fork is the watcher. It ignores the SIGTERM that VS Code sends to a kernel's descendants, because a
+    # suspended process does not act on that signal and must still be killed.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     os.close(write_end)
     poller = select.poll()
     poller.register(0, select.POLLHUP)
-    poller.register(read_end, select.POLLHUP)
-    while not poller.poll(_ORPHAN_MS):
+    poller.register(read_end, select.POLLHUP)  # hangs up when the watched process exits
+    while not poller.poll(_WATCH_MS):
         pass  # On macOS, a poll that was woken by data misses the hang-up, so poll again.
     poller.unregister(0)
-    if not poller.poll(_ORPHAN_MS):
+    if not poller.poll(_WATCH_MS):  # stdin is closed, and the process has not exited by itself
         kill(watched)
     os._exit(0)
 
@@ -714,26 +717,26 @@ def exec_program(command: Sequence[str]) -> NoReturn:
     os.execv(command[0], [*command])  # noqa: S606
 
 
-_RARE_COLLECTIONS = 20_000
-"""A threshold for the garbage collector that the objects of the runs in flight do not reach by themselves."""
+_RARE_GC_THRESHOLD = 20_000
+"""A threshold for the garbage collector that is higher than the number of objects that the runs in flight hold."""
 
 
 def collect_garbage_rarely() -> None:
     """Raise the garbage collector's threshold for good. Use this only in agentbook's own processes."""
-    gc.set_threshold(_RARE_COLLECTIONS)
+    gc.set_threshold(_RARE_GC_THRESHOLD)
 
 
 @contextlib.contextmanager
 def collecting_garbage_rarely() -> Generator[None]:
     """Raise the garbage collector's threshold during the block, unless it is higher already or collection is off."""
     before = gc.get_threshold()[0]
-    is_raised = 0 < before < _RARE_COLLECTIONS
+    is_raised = 0 < before < _RARE_GC_THRESHOLD
     if is_raised:
         collect_garbage_rarely()
     try:
         yield
     finally:
-        if is_raised and gc.get_threshold()[0] == _RARE_COLLECTIONS:  # otherwise the user has set it since
+        if is_raised and gc.get_threshold()[0] == _RARE_GC_THRESHOLD:  # otherwise the user has set it since
             gc.set_threshold(before)
 
 
@@ -755,8 +758,6 @@ def shell_variable(name: str, value: str) -> str:
     """Return the command prefix that sets an environment variable, for PowerShell on Windows or a POSIX shell."""
     if sys.platform == "win32":
         return "$env:{}='{}'; ".format(name, value.replace("'", "''"))
-    import shlex
-
     return f"{name}={shlex.quote(value)} "
 
 
@@ -798,11 +799,11 @@ def _running_in_proc(name: str) -> list[Program] | None:
             if (process / "comm").read_bytes().startswith(name.encode()):
                 arguments = os.fsdecode((process / "cmdline").read_bytes()).split("\0")
                 folder = (process / "cwd").readlink()
-                found.append(Program(int(process.name), arguments, folder, list(_open(process))))
+                found.append(Program(int(process.name), arguments, folder, list(_open_files(process))))
     return found
 
 
-def _open(process: Path) -> Iterator[str]:
+def _open_files(process: Path) -> Iterator[str]:
     for descriptor in (process / "fd").iterdir():
         # Skip a descriptor that was closed after the listing.
         with contextlib.suppress(FileNotFoundError):

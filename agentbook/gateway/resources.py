@@ -263,7 +263,7 @@ async def journal(book: Book, run: str, step: str, first: int, limit: int) -> Jo
 async def _journal(connection: Connection, run: str, step: str, first: int, limit: int) -> JournalPage:
     await _load(connection, run)
     # Read this before the records: a run that ends in between has more of them.
-    snapshot, _ = await inputs.place_of(connection, run, step)
+    snapshot, _ = await inputs.run_and_step(connection, run, step)
     shown = await inputs.effective_snapshot(connection, snapshot)
     found = await read_journal(connection, run, step, start=max(first, 1), limit=limit + 1)
     page: list[bodies.JournalRecord] = []

@@ -34,13 +34,13 @@ from agentbook.views.widget_sources import module
 from agentbook.views.words import joined, plural
 
 _STATIC_ROWS = 20
-_CAUSES = 3
-_LONGEST = 120
-_LONGEST_REASON = 400
-_COMPARED = 2_000  # characters of two outputs that are searched for their difference
-_CONTEXT = 30
-_MOST_PIECES = 13
-_MOST_ITEMS = _LONGEST // 2  # so many items, with their separators, overfill a cell
+_MOST_CAUSES = 3
+_CELL_CHARS = 120
+_REASON_CHARS = 400
+_COMPARED_CHARS = 2_000  # characters of two outputs that are searched for their difference
+_CONTEXT_CHARS = 30
+_MOST_PIECES = 13  # a word diff with more pieces is shown as the two whole texts
+_MOST_ITEMS = _CELL_CHARS // 2  # so many items, with their separators, overfill a cell
 _OWN_COLUMNS = ("case", "input", "output", "expected", "score", "status", "tools")
 
 _brief = reprlib.Repr()
@@ -65,6 +65,8 @@ _CHANGES = get_args(_Change)  # in the order in which the rows are shown
 
 
 class _Cell(NamedTuple):
+    """A table cell. `style` names a CSS class, and `was` is the earlier text, against which `text` is diffed."""
+
     text: str
     style: str = "value"
     note: str = ""
@@ -73,7 +75,7 @@ class _Cell(NamedTuple):
     def to_html(self) -> str:
         html = ""
         if self.was is not None:
-            html += f'<bdi class="ab-{self.style}">{"".join(starmap(in_html, _edits(self.was, self.text)))}</bdi>'
+            html += f'<bdi class="ab-{self.style}">{"".join(starmap(in_html, _diff_pieces(self.was, self.text)))}</bdi>'
         elif self.text:
             html += f'<bdi class="ab-{self.style}">{breakable(self.text)}</bdi>'
         if self.note:
@@ -83,7 +85,7 @@ class _Cell(NamedTuple):
     def __str__(self) -> str:
         if self.was is None:
             return joined(self.text, self.note)
-        return joined("".join(starmap(in_text, _edits(self.was, self.text))), self.note)
+        return joined("".join(starmap(in_text, _diff_pieces(self.was, self.text))), self.note)
 
 
 class _TableLayout(NamedTuple):
@@ -93,7 +95,7 @@ class _TableLayout(NamedTuple):
     has_expected: bool
 
 
-def _edits(old: str, new: str) -> list[tuple[str, str]]:
+def _diff_pieces(old: str, new: str) -> list[tuple[str, str]]:
     """Return the pieces of a word diff if most of a text has stayed, and otherwise both texts."""
     diff = word_diff(old, new)
     kept = sum(len(left) for left, right in diff if left == right)
@@ -105,19 +107,19 @@ def _edits(old: str, new: str) -> list[tuple[str, str]]:
             pieces.append((_without_middle(left), ""))
             continue
         if left:
-            pieces.append((clipped(left, _LONGEST), "del"))
+            pieces.append((clipped(left, _CELL_CHARS), "del"))
         if left and right:
             pieces.append((" ", ""))
         if right:
-            pieces.append((clipped(right, _LONGEST), "ins"))
+            pieces.append((clipped(right, _CELL_CHARS), "ins"))
     return pieces
 
 
 def _without_middle(text: str) -> str:
-    if len(text) <= 3 * _CONTEXT:
+    if len(text) <= 3 * _CONTEXT_CHARS:
         return text
-    start = text[:_CONTEXT].rsplit(" ", 1)[0]
-    end = text[-_CONTEXT:].split(" ", 1)[-1]
+    start = text[:_CONTEXT_CHARS].rsplit(" ", 1)[0]
+    end = text[-_CONTEXT_CHARS:].split(" ", 1)[-1]
     return f"{start} … {end}"
 
 
@@ -162,19 +164,19 @@ class BatchCard:
         return joined(*parts)
 
     def headline(self) -> str:
-        return joined(self.progress(), self._position(), *map(str, self._counts()))
+        return joined(self.progress(), self._try_label(), *map(str, self._counts()))
 
     @property
     def _is_compared(self) -> bool:
-        # A script reads no earlier try, and those may have been purged.
+        # A later try may have no earlier rows: a script does not read them, and they may have been purged.
         return self._is_comparison or (self._batch.number > 1 and any(row.before for row in self._batch.rows))
 
-    def _position(self) -> str:
+    def _try_label(self) -> str:
         number = self._batch.number
         count = max(number, self._tries)
         return f"try {number} of {count}" if count > 1 else ""
 
-    def _why(self) -> str:
+    def _why_it_ran(self) -> str:
         """Return the line about the batch's try. Each name from the code stands between two null characters."""
         batch = self._batch
         lead = f"This is an earlier try. The newest is try {self._tries}." if batch.number < self._tries else ""
@@ -212,11 +214,15 @@ class BatchCard:
         counts = Counter(map(self._change, rows))
         counts["changed"] += counts["worse"] + counts["better"]
         more = "more " if is_rest else ""
-        labels: dict[_Change, str] = {"changed": f"{more}changed", "unfinished": f"{more}unfinished", "new": "new"}
-        labels["unchanged"] = "unchanged"
+        labels: dict[_Change, str] = {
+            "changed": f"{more}changed",
+            "unfinished": f"{more}unfinished",
+            "new": "new",
+            "unchanged": "unchanged",
+        }
         return joined(*(f"{counts[change]:,} {label}" for change, label in labels.items() if counts[change]))
 
-    def _unfolded(self, rows: Sequence[BatchRow], limit: int) -> int:
+    def _count_unfolded(self, rows: Sequence[BatchRow], limit: int) -> int:
         """Return how many of the sorted rows are shown at first."""
         if not self._is_compared:
             return limit
@@ -224,12 +230,13 @@ class BatchCard:
 
     def causes(self) -> list[str]:
         """Return one line for each of the most frequent reasons for which rows have not completed."""
-        causes = sorted(self._batch.tally.causes.copy().items(), key=lambda cause: -cause[1][0])
+        by_cause = self._batch.tally.causes.copy()  # the batch's thread may add to it
+        causes = sorted(by_cause.items(), key=lambda cause: -cause[1][0])
         lines: list[str] = []
-        for (status, error), (number, run) in causes[:_CAUSES]:
+        for (status, error), (number, run) in causes[:_MOST_CAUSES]:
             example = "run" if number == 1 else "for example, run"
             lines.append(f"{number:,} {status}: {gist(error or status, 200)} ({example} {run})")
-        others = sum(number for _, (number, _) in causes[_CAUSES:])
+        others = sum(number for _, (number, _) in causes[_MOST_CAUSES:])
         if others:
             lines.append(f"{others:,} more for other reasons")
         return lines
@@ -243,20 +250,20 @@ class BatchCard:
         layout = self._layout()
         found = self._rows(layout, text)
         if is_folded and not text:
-            limit = self._unfolded(found, limit)
+            limit = self._count_unfolded(found, limit)
         shown = found[:limit] + [row for row in found[limit:] if row.run in opened]
         hidden = [row for row in found[limit:] if row.run not in opened]
         lines: list[object] = []
         for row in shown:
             cells = [cell.to_html() for cell in self._cells(row, layout)]
-            lines.append({"run": row.run, "name": _name(row), "cells": cells})
+            lines.append({"run": row.run, "name": _row_name(row), "cells": cells})
         return {
             "type": "snapshot",
             "title": self.title,
             "head": self._head(""),
             "summary": self._summary(),
             "fraction": self._fraction(),
-            "columns": self._columns(layout),
+            "columns": self._headings(layout),
             "lines": lines,
             "more": len(hidden),
             "fold": self.folded(hidden, is_rest=True) if self._is_compared else "",
@@ -269,27 +276,26 @@ class BatchCard:
         """Return the static card as HTML and text. `graph` is the HTML of the batch's graph, if it has been drawn."""
         layout = self._layout()
         found = self._rows(layout)
-        rows = found[: self._unfolded(found, _STATIC_ROWS)]
+        rows = found[: self._count_unfolded(found, _STATIC_ROWS)]
         hidden = found[len(rows) :]
-        parts = [f'<div class="ab-top">{self._head(self._position())}</div>']
+        parts = [f'<div class="ab-top">{self._head(self._try_label())}</div>']
         if not self._batch.tally.is_over:
             parts.append(f'<progress value="{self._fraction()}" aria-label="Progress"></progress>')
         parts += [self._summary(), self._table(rows, layout)]
-        omitted = ""
         if hidden and self._is_compared:
             omitted = self.folded(hidden, is_rest=True)
-            inside = self._table(hidden[:_STATIC_ROWS], layout) + _bar(self._omitted(len(hidden) - _STATIC_ROWS))
+            inside = self._table(hidden[:_STATIC_ROWS], layout) + _bar(self._more_rows_note(len(hidden) - _STATIC_ROWS))
             parts.append(f'<details class="ab-fold"><summary>{omitted}</summary>{inside}</details>')
         else:
-            omitted = self._omitted(len(hidden))
+            omitted = self._more_rows_note(len(hidden))
             parts.append(_bar(omitted))
         html = figure(self.title, "".join(parts) + graph, "chat", "graph")
 
-        cells = [[_name(row), *map(str, self._cells(row, layout))] for row in rows]
-        table = tables.text(self._columns(layout), cells) if rows else ""
+        cells = [[_row_name(row), *map(str, self._cells(row, layout))] for row in rows]
+        table = tables.text(self._headings(layout), cells) if rows else ""
         averages = [joined(f"{name} {value}", remark) for name, value, remark in self._averages()]
         named = joined(self.title, _text(self._batch.about)) if self._is_comparison else self.title
-        why = self._why().replace("\0", "`")
+        why = self._why_it_ran().replace("\0", "`")
         lines = [joined(named, self.headline()), why, *averages, *self._notes(), table, omitted]
         return {
             "text/html": f"<style>{' '.join(module('run_table.css').split())}</style>{html}",
@@ -305,11 +311,11 @@ class BatchCard:
         rows = [row for row in found if row.run in chats]
         top = f'<div class="ab-top">{self._head("")}</div>'
         table = self._table(rows, self._layout(), chats)
-        bottom = _bar(joined(self._omitted(len(found) - len(rows)), escape(note)))
+        bottom = _bar(joined(self._more_rows_note(len(found) - len(rows)), escape(note)))
         html = figure(self.title, top + self._summary() + table + bottom, "chat")
         return f"<style>{module('run_table.css')}</style>{html}"
 
-    def _omitted(self, number: int) -> str:
+    def _more_rows_note(self, number: int) -> str:
         return "… and " + plural(number, f"more {self._noun}") if number > 0 else ""
 
     def _fraction(self) -> float | None:
@@ -331,11 +337,11 @@ class BatchCard:
         return f'<div class="ab-about">{named}</div> <div class="ab-counts">{counts}</div>'
 
     def _counts(self) -> list[_Cell]:
-        counts = Counter(map(self._verdict, self._started()))
+        counts = Counter(map(self._verdict, self._started_rows()))
         good = _PASSED if self._is_evaluation else _FINISHED
         was = self._good_before(good)
         if was:
-            counts[good] += 0  # "0 passed (was 26)" must not go missing
+            counts.setdefault(good, 0)  # "0 passed (was 26)" must not go missing
         cells: list[_Cell] = []
         for verdict in sorted(counts, key=lambda verdict: (verdict.tone != "ok", verdict)):
             number = counts[verdict]
@@ -347,13 +353,13 @@ class BatchCard:
 
     def _good_before(self, good: _Verdict) -> int | None:
         """Return how many of the rows had this verdict before, or None if that is unknown."""
-        rows = self._before()
+        rows = self._earlier_rows()
         is_unjudged = self._is_evaluation and any(row.status == "completed" and not row.scores for row in rows)
         if not rows or is_unjudged:
             return None
         return sum(self._verdict(row) == good for row in rows)
 
-    def _before(self) -> list[BatchRow]:
+    def _earlier_rows(self) -> list[BatchRow]:
         """Return the rows that the results are compared with, once they are complete."""
         batch = self._batch
         if not (batch.tally.is_over and self._is_compared) or any(row.status is None for row in batch.rows):
@@ -363,7 +369,7 @@ class BatchCard:
 
     def _summary(self) -> str:
         parts: list[str] = []
-        why = escape(self._why())
+        why = escape(self._why_it_ran())
         if why:
             named = re.sub("\0(.*?)\0", r"<code><bdi>\1</bdi></code>", why)
             parts.append(f"<div>{named}</div>")
@@ -376,42 +382,45 @@ class BatchCard:
         return f'<div class="ab-averages">{" ".join(parts)}</div>'
 
     def _notes(self) -> list[str]:
-        # A few failures explain themselves in the first rows.
-        incomplete = sum(number for number, _ in self._batch.tally.causes.copy().values())
-        causes = self.causes() if incomplete > _CAUSES else []
         tally = self._batch.tally
-        return [*causes, *map(_text, tally.notes), *(_text(line, _LONGEST_REASON) for line in tally.reuse)]
+        incomplete = sum(number for number, _ in tally.causes.copy().values())
+        # A few failures explain themselves in the first rows.
+        causes = self.causes() if incomplete > _MOST_CAUSES else []
+        return [*causes, *map(_text, tally.notes), *(_text(line, _REASON_CHARS) for line in tally.reuse)]
 
     def _averages(self) -> list[tuple[str, str, str]]:
         """Return the name and the value of each average, with its earlier value and how many rows it omits."""
         rows = self._batch.rows
-        earlier = {name: _average(values) for name, values in _scores_by_name(self._before()).items()}
+        earlier = {name: _average(values) for name, values in _scores_by_name(self._earlier_rows()).items()}
         averages: list[tuple[str, str, str]] = []
         for name, values in _scores_by_name(rows).items():
             value = _average(values)
             was = "" if earlier.get(name, value) == value else f"was {earlier[name]}"
-            averages.append((_text(name), value, joined(was, self._omits(len(rows) - len(values)))))
+            averages.append((_text(name), value, joined(was, self._omits_note(len(rows) - len(values)))))
 
         completed = [row for row in rows if row.status == "completed"]
         if any(row.reused for row in completed):
             return averages  # the means would make the edit seem faster and cheaper
         tokens = [row.tokens for row in completed if row.tokens is not None]
         if tokens:
-            averages.append(("mean tokens", f"{sum(tokens) / len(tokens):,.0f}", self._omits(len(rows) - len(tokens))))
+            averages.append(
+                ("mean tokens", f"{sum(tokens) / len(tokens):,.0f}", self._omits_note(len(rows) - len(tokens)))
+            )
         times = [row.seconds * 1000 for row in completed if row.seconds is not None]
         if times:
             mean = words.duration(sum(times) / len(times))
-            averages.append(("mean time", mean, self._omits(len(rows) - len(times))))
+            averages.append(("mean time", mean, self._omits_note(len(rows) - len(times))))
         return averages
 
-    def _omits(self, number: int) -> str:
+    def _omits_note(self, number: int) -> str:
         return f"omits {plural(number, self._noun)}" if number else ""
 
-    def _started(self) -> list[BatchRow]:
+    def _started_rows(self) -> list[BatchRow]:
         return [row for row in self._batch.rows if row.status not in (None, "skipped") or row.is_started]
 
     def _rows(self, layout: _TableLayout, text: str = "") -> list[BatchRow]:
-        rows = self._started()
+        """Return the started rows that contain the words of `text`: first by their change, then worst first."""
+        rows = self._started_rows()
         wanted = text.casefold().split()
         if wanted:
             rows = [row for row in rows if self._contains(row, layout, wanted)]
@@ -422,7 +431,7 @@ class BatchCard:
 
     def _contains(self, row: BatchRow, layout: _TableLayout, wanted: Sequence[str]) -> bool:
         texts = [f"{cell.was or ''} {cell.text} {cell.note}" for cell in self._cells(row, layout)]
-        shown = " ".join([_name(row), *texts]).casefold()
+        shown = " ".join([_row_name(row), *texts]).casefold()
         return all(word in shown or word == row.run.casefold() for word in wanted)
 
     def _verdict(self, row: BatchRow) -> _Verdict:
@@ -448,7 +457,7 @@ class BatchCard:
             return _TableLayout(answer, self._is_evaluation)
         return _TableLayout(answer, any(row.expected is not None and not _expected_fields(row) for row in rows))
 
-    def _columns(self, layout: _TableLayout) -> list[str]:
+    def _headings(self, layout: _TableLayout) -> list[str]:
         columns = ["case" if self._is_evaluation else "input", *map(_heading, layout.answer.paths)]
         if layout.answer.has_rest:
             columns.append("other output" if layout.answer.paths else "output")
@@ -467,7 +476,7 @@ class BatchCard:
         remark = _remark(row, replaced, cells)
         earlier = row.other_scores if before else {}
         described = [score for score in row.scores if score.value is not True]
-        notes = [_describe(score, earlier.get(score.name)) for score in described]
+        notes = [_describe_score(score, earlier.get(score.name)) for score in described]
         if row.changed:
             notes.append(f"changed since: {_text(row.changed)}")
         word = verdict.word
@@ -480,7 +489,7 @@ class BatchCard:
         else:
             cells[0] = cells[0]._replace(note=joined(cells[0].note, remark))
         if layout.has_expected:
-            cells.append(_expected(row))
+            cells.append(_expected_cell(row))
         cells.append(_Cell(f"{verdict.sign} {word}", verdict.tone, joined(*notes)))
         if not self._is_comparison:
             calls = [_with_count(name, count) for name, count in row.tools.items()]
@@ -501,11 +510,11 @@ class BatchCard:
     def _table(self, rows: Sequence[BatchRow], layout: _TableLayout, chats: Mapping[str, str] | None = None) -> str:
         if not rows:
             return ""
-        columns = list(map(escape, self._columns(layout)))
+        columns = list(map(escape, self._headings(layout)))
         head = "".join(f'<th scope="col" data-name="{column}">{column}</th>' for column in columns)
         body = ""
         for row in rows:
-            name = f"<summary><bdi>{escape(_name(row))}</bdi></summary><small>run {escape(row.run)}</small>"
+            name = f"<summary><bdi>{escape(_row_name(row))}</bdi></summary><small>run {escape(row.run)}</small>"
             labeled = zip(columns[1:], self._cells(row, layout), strict=True)
             cells = "".join(f'<td data-name="{column}">{cell.to_html()}</td>' for column, cell in labeled)
             body += f'<tr class="ab-line"><th scope="row"><details>{name}</details></th>{cells}</tr>'
@@ -518,46 +527,49 @@ def _bar(text: str) -> str:
     return f'<div class="ab-bar">{text}</div>' if text else ""
 
 
-def _compared(value: object, earlier: object) -> _Cell:
+def _diff_cell(value: object, earlier: object) -> _Cell:
     """Return the cell of a value, with the earlier one if that reads differently."""
-    old = _text(earlier, _COMPARED)
-    new = _text(value, _COMPARED)
+    old = _text(earlier, _COMPARED_CHARS)
+    new = _text(value, _COMPARED_CHARS)
     return _Cell(_text(value)) if old == new else _Cell(new, was=old)
 
 
 def _output_cell(row: BatchRow, replaced: BatchRow | None) -> _Cell:
     """Return the cell of an answer without columns. Next to a value that differs from it, an answer is literal."""
-    cell = _compared(row.output, replaced.output) if replaced else _Cell(_text(row.output))
+    cell = _diff_cell(row.output, replaced.output) if replaced else _Cell(_text(row.output))
     is_compared = cell.was is not None or row.expected is not None
     return cell if is_compared or row.output is None else _answer_cell(row.output)
 
 
 def _readable_change(value: object, earlier: object) -> _Cell | None:
-    """Return the cell of a changed field without marks and brackets; None if it is long, or only they changed."""
+    """Return a diff of the `_readable` forms of a field, or None if those might not show what has changed."""
     old, new = _readable(earlier), _readable(value)
-    is_whole = max(len(_literal(earlier)), len(_literal(value))) <= 2 * _LONGEST
+    is_whole = max(len(_literal(earlier)), len(_literal(value))) <= 2 * _CELL_CHARS
     return _Cell(new, was=old) if is_whole and old != new else None
 
 
 def _answer_cell(value: object) -> _Cell:
-    """Return the cell of a value that is only read. A list that does not fit says how long it is."""
+    """Return the cell of a value that is not compared with another. A list that does not fit says how long it is."""
     if word_for_empty(value):
         return _Cell(word_for_empty(value), "quiet")
     line = _readable(value)
-    is_cut_list = isinstance(value, list | tuple) and len(line) > _LONGEST
+    is_cut_list = isinstance(value, list | tuple) and len(line) > _CELL_CHARS
     return _Cell(_text(line), note=plural(len(cast("Sequence[object]", value)), "item") if is_cut_list else "")
 
 
 def _readable(value: object, depth: int = 0) -> str:
-    """Return the start of an answer on one line, without the marks of Markdown, and without outer brackets."""
+    """Return the start of an answer on one line, without the marks of Markdown, and without outer brackets.
+
+    `depth` is 0 for the answer, 1 for an item of a list, and 2 for a field. Deeper values keep their brackets.
+    """
     if word_for_empty(value):
         return word_for_empty(value)
     if isinstance(value, str):
-        start = clipped(redacted(str(_plain(value))), 3 * _LONGEST)
+        start = clipped(redacted(str(_plain(value))), 3 * _CELL_CHARS)
         return _literal(markdown.field_excerpt(start))
     fields = flattened(value)
     if WHOLE not in fields and depth < 2:
-        return _listed(fields, list(fields)[:_MOST_ITEMS], lambda field: _readable(field, 2))
+        return _fields_text(fields, list(fields)[:_MOST_ITEMS], lambda field: _readable(field, 2))
     if depth == 0 and isinstance(value, list | tuple):
         items = cast("Sequence[object]", value)[:_MOST_ITEMS]
         separator = ", " if all(isinstance(item, int | float) for item in items) else " • "
@@ -585,7 +597,7 @@ def _field_cells(row: BatchRow, replaced: BatchRow | None, columns: AnswerColumn
     expected = _expected_fields(row) or fields
     cells: list[_Cell] = []
     for path in columns.paths:
-        cell = _compared(_plain(fields.get(path)), _plain(earlier.get(path)))
+        cell = _diff_cell(_plain(fields.get(path)), _plain(earlier.get(path)))
         if _differs(path, fields, expected):
             cell = cell._replace(note=f"expected {_text(_plain(expected.get(path))) or 'nothing'}")
         elif cell.was is None and path in fields:
@@ -604,9 +616,9 @@ def _rest_cell(fields: Fields, earlier: Fields, expected: Fields) -> _Cell:
     shown = changed or list(fields)
     wrong = [path for path in expected if _differs(path, fields, expected)]
     if not changed and not wrong:
-        return _Cell(_text(_listed(fields, shown[:_MOST_ITEMS], _readable)))
-    cell = _compared(_listed(fields, shown), _listed(earlier, shown))
-    return cell._replace(note=f"expected {_text(_listed(expected, wrong))}") if wrong else cell
+        return _Cell(_text(_fields_text(fields, shown[:_MOST_ITEMS], _readable)))
+    cell = _diff_cell(_fields_text(fields, shown), _fields_text(earlier, shown))
+    return cell._replace(note=f"expected {_text(_fields_text(expected, wrong))}") if wrong else cell
 
 
 def _differs(path: Path, left: Fields, right: Fields) -> bool:
@@ -616,10 +628,10 @@ def _differs(path: Path, left: Fields, right: Fields) -> bool:
 
 
 def _literal(value: object) -> str:
-    return _text(_plain(value), _COMPARED)
+    return _text(_plain(value), _COMPARED_CHARS)
 
 
-def _listed(fields: Fields, paths: Sequence[Path], as_text: Callable[[object], str] = _literal) -> str:
+def _fields_text(fields: Fields, paths: Sequence[Path], as_text: Callable[[object], str] = _literal) -> str:
     parts: list[str] = []
     for path in paths:
         if path in fields:
@@ -682,12 +694,12 @@ def _with_count(name: str, count: int) -> str:
     return f"{name} ×{count:,}"
 
 
-def _name(row: BatchRow) -> str:
+def _row_name(row: BatchRow) -> str:
     name = _text(row.case or row.input) or repr(row.input)
     return name if row.repetition == 1 else f"{name} #{row.repetition}"
 
 
-def _expected(row: BatchRow) -> _Cell:
+def _expected_cell(row: BatchRow) -> _Cell:
     text = _text(row.expected)
     expected_type = type(row.expected).__name__
     output_type = type(row.output).__name__
@@ -697,7 +709,8 @@ def _expected(row: BatchRow) -> _Cell:
     return _Cell(text)
 
 
-def _text(value: object, limit: int = _LONGEST) -> str:
+def _text(value: object, limit: int = _CELL_CHARS) -> str:
+    """Return a value as one redacted line of at most `limit` characters."""
     if value is None:
         return ""
     text = value if isinstance(value, str) else _brief.repr(value)
@@ -708,19 +721,19 @@ def _text(value: object, limit: int = _LONGEST) -> str:
 
 
 def _score_text(value: bool | float | str | None) -> str:
-    """Return a number or a label. The verdict stands for the value of an assertion."""
+    """Return a number or a label. An assertion has no text, because the row's verdict shows its value."""
     if value is None or isinstance(value, bool):
         return ""
     return value if isinstance(value, str) else f"{value:.4g}"
 
 
-def _describe(score: Score, earlier: bool | float | str | None) -> str:
+def _describe_score(score: Score, earlier: bool | float | str | None) -> str:
     text = f"{score.name} {_score_text(score.value)}".rstrip()
     if _score_text(earlier):
         text += f" (was {_score_text(earlier)})"
     if score.reason:
         text += f": {score.reason}"
-    return _text(text, _LONGEST_REASON)
+    return _text(text, _REASON_CHARS)
 
 
 def _average(values: Sequence[float | str]) -> str:

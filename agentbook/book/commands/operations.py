@@ -53,7 +53,7 @@ P = ParamSpec("P")
 
 Command = Callable[Concatenate[Core, str, P], Coroutine[Any, Any, T]]
 
-_RESUMED = {
+_RESUME_TEXTS = {
     "dispatched": "dispatched: it continues in the next worker, script or notebook that has its code",
     "viewing": "left alone: it is waiting, or a live process holds it (--force takes it over)",
     "halted": "still halted: a limit is too low. Resume it with a higher one",
@@ -65,7 +65,7 @@ _NEEDS_DECISION = {
     "approval": "a call needs approval: approve or deny it",
     "question": "a question is open: answer it",
 }
-_PROBES = 16
+_CONCURRENT_PROBES = 16
 """How many runs `resume_all` examines at once. A stalled holder delays its probe by a second."""
 
 
@@ -96,7 +96,7 @@ async def cancel(
     core.name_run(run)
     redacted = core.redactor.text(reason) if reason else None
     await control.cancel(core.connection, run, redacted)
-    return await _status(core, run)
+    return await _status_result(core, run)
 
 
 async def cancel_halted(core: Core, runs: Collection[str], *, by: str) -> Result[list[str]]:
@@ -121,10 +121,12 @@ async def stop(core: Core, run: str, *, by: str | None = None) -> Result[bool]:
 
 
 async def fail(core: Core, run: str, reason: str | None = None) -> Result[str]:
-    await _update_code(core, run, resumed=_interactive(), begin=_interactive())  # a saga's rollback needs the code
+    await _update_code(
+        core, run, resumed=_is_interactive(), begin=_is_interactive()
+    )  # a saga's rollback needs the code
     redacted = core.redactor.text(reason) if reason else None
     await control.fail(core.connection, run, redacted)
-    return await _status(core, run)
+    return await _status_result(core, run)
 
 
 async def purge(core: Core, run: str) -> Result[None]:
@@ -173,11 +175,11 @@ async def _resume(
     force: bool = False,
     bulk: bool = False,
 ) -> Result[control.Resumed]:
-    await _update_code(core, run, resumed=True, begin=_interactive() and not remote, force=force, bulk=bulk)
+    await _update_code(core, run, resumed=True, begin=_is_interactive() and not remote, force=force, bulk=bulk)
     outcome = await control.resume_by_user(core.connection, run, force=force, bounds=limits, seen=seen)
     if outcome == "viewing" and await needs_caller(core.connection, await _snapshot(core, run)):
         return Result(outcome, f"run {run}: {LEFT_TO_CALLER}")
-    return Result(outcome, f"run {run}: {_RESUMED[outcome]}")
+    return Result(outcome, f"run {run}: {_RESUME_TEXTS[outcome]}")
 
 
 async def retry(
@@ -186,7 +188,7 @@ async def retry(
     seen = await control.as_seen(core.connection, run, revision)
     if step is not None:
         return await _record_override(core, run, StepRuling(ruling="retried", name=step, by=current_user()))
-    await _update_code(core, run, resumed=True, begin=_interactive() and not remote)
+    await _update_code(core, run, resumed=True, begin=_is_interactive() and not remote)
     try:
         await control.retry(core.connection, run, seen)
     except RunHalted as refusal:
@@ -299,7 +301,8 @@ async def _resolve_in_journal(core: Core, run: str, call: str, outcome: StatedOu
     snapshot = await _snapshot(core, run)
     # No process may enter a run that is suspended or has ended.
     in_cell = snapshot.driver == "cell" and not (snapshot.suspended or snapshot.ended)
-    if in_cell and not call.startswith(f"{run}~"):
+    is_of_sub_agent = call.startswith(f"{run}~")
+    if in_cell and not is_of_sub_agent:
         await core.user.acall(core.cells.resolve(run, call, outcome, min_age))
     else:
         await answers.resolve(core.connection, run, call, outcome, redactor=core.redactor, min_age=min_age)
@@ -307,6 +310,7 @@ async def _resolve_in_journal(core: Core, run: str, call: str, outcome: StatedOu
 
 
 def outcome_arguments(outcome: object, value: object, error: str | None) -> dict[str, Any]:
+    """Translate an outcome that a front end has sent by name into the keyword arguments of `resolve`."""
     match outcome:
         case "happened":
             return {"value": value}
@@ -344,7 +348,7 @@ async def send(
     if mode not in ("steer", "follow_up"):  # an answer would not be validated against its question
         raise ConfigError(f"Invalid mode {mode!r:.40}: expected steer or follow_up.")
     core.name_run(run)
-    if _interactive() and await inputs.find(core.connection, run, step, request_id) is None:
+    if _is_interactive() and await inputs.find(core.connection, run, step, request_id) is None:
         await in_thread(core.definitions.renew_for_message, [run, mode], {})
     core.definitions.check_message(run, content)
     connection = core.connection
@@ -405,7 +409,7 @@ async def answer(
         else:
             sent = await read(core, stored)
             return Result(sent, f"run {run}: {question} is answered: {sent.content!r}")
-    raise rejections[0]
+    raise rejections[0]  # for a typed text, the rejection of its JSON reading
 
 
 async def decide(
@@ -484,13 +488,13 @@ async def resume_all(
     """Resume every stopped run that matches the filters and needs no decision. `only` restricts it to some run ids."""
     reason = filters.reason
     bounds = bounds_in(dict(filters))
-    probes = asyncio.Semaphore(_PROBES)
+    probes = asyncio.Semaphore(_CONCURRENT_PROBES)
     unreadable: dict[str, JournalError] = {}
     stored = await unfinished_runs(core.connection, unreadable)
     runs = [run for run in stored if _is_selected(run, filters, only)]
     runs.sort(key=lambda run: (run.created, run.run))
 
-    async def examine(run: RunSnapshot) -> _Plan:
+    async def examine(run: RunSnapshot) -> _ResumePlan:
         async with probes:
             return _plan(await why_stuck(core.connection, run), bounds, release=reason == "suspended")
 
@@ -498,12 +502,12 @@ async def resume_all(
     plans = await asyncio.gather(*map(examine, runs), return_exceptions=True)
     for run, plan in zip(runs, plans, strict=True):
         if isinstance(plan, BaseException):
-            entries.append(_failure(core, run.run, None, plan))
+            entries.append(_failed_entry(core, run.run, None, plan))
         elif reason in (None, plan.reason):
-            entries.append(await _carry_out(core, run, plan, remote))
+            entries.append(await _resume_as_planned(core, run, plan, remote))
     if reason in (None, "unreadable"):  # their status and agent are unknown, so no other filter can exclude them
         found = [(run, error) for run, error in unreadable.items() if only is None or run in only]
-        entries += [_failure(core, run, "unreadable", error) for run, error in found]
+        entries += [_failed_entry(core, run, "unreadable", error) for run, error in found]
     return ResumeReport(
         resumed=[entry for entry in entries if entry.action == "resumed"],
         skipped=[entry for entry in entries if entry.action == "skipped"],
@@ -519,49 +523,53 @@ def _is_selected(run: RunSnapshot, filters: ResumeFilters, only: Collection[str]
     return filters.status in (None, run.shown.status) and filters.agent in (None, run.shown_type)
 
 
-class _Plan(NamedTuple):
+class _ResumePlan(NamedTuple):
+    """What `resume_all` does with a run: skip it for the reason `skip`, or else resume it with these `limits`."""
+
     reason: ResumeReason | None
     skip: str = ""
     limits: tuple[tuple[str, float], ...] = ()
 
 
-def _plan(reasons: Sequence[Reason], limits: dict[str, float], *, release: bool) -> _Plan:
-    """Decide whether a run is resumed along with others. That must never make a decision for the user."""
+def _plan(reasons: Sequence[Reason], limits: dict[str, float], *, release: bool) -> _ResumePlan:
+    """Decide what `resume_all` does with a run. It skips every run whose resumption would decide for the user."""
     pending = [reason.item for reason in reasons if reason.item]
     for item in pending:
         if item.kind in _NEEDS_DECISION:
-            return _Plan(item.kind, _NEEDS_DECISION[item.kind])
+            return _ResumePlan(item.kind, _NEEDS_DECISION[item.kind])
     if pending:
         return _plan_halted(pending[-1], limits, release=release)
     match reasons:
         case [Reason(kind="no_caller", is_interrupted=True)]:
-            return _Plan("interrupted", LEFT_TO_CALLER)
+            return _ResumePlan("interrupted", LEFT_TO_CALLER)
         case [Reason(is_interrupted=True)]:
-            return _Plan("interrupted")
+            return _ResumePlan("interrupted")
         case [Reason(kind="no_caller")]:
-            return _Plan(None, "waiting for its next cell")
+            return _ResumePlan(None, "waiting for its next cell")
         case [Reason(kind="wait")]:
-            return _Plan(None, "waiting for a timer or an input")
+            return _ResumePlan(None, "waiting for a timer or an input")
         case _:
-            return _Plan(None, "running in a live process")
+            return _ResumePlan(None, "running in a live process")
 
 
-def _plan_halted(halt: Waiting, limits: dict[str, float], *, release: bool) -> _Plan:
+def _plan_halted(halt: Waiting, limits: dict[str, float], *, release: bool) -> _ResumePlan:
     if halt.kind == "unreadable":
-        return _Plan(halt.kind, gist(halt.cause, 400))
+        return _ResumePlan(halt.kind, gist(halt.cause, 400))
     if halt.kind == "suspended" and not release:
-        return _Plan(halt.kind, "another copy of the book may run it: to resume it, filter by reason `suspended`")
+        return _ResumePlan(halt.kind, "another copy of the book may run it: to resume it, filter by reason `suspended`")
     if halt.kind in ("budget", "limit"):
-        # Only the limit that it has reached is changed: the others might be lowered by accident.
+        # Change only the limit that the run has reached. Applying the others might lower them by accident.
         if halt.subject in limits:
-            return _Plan(halt.kind, limits=((halt.subject, limits[halt.subject]),))
-        return _Plan(halt.kind, f"it has reached its {halt.subject}: pass a higher value")
+            return _ResumePlan(halt.kind, limits=((halt.subject, limits[halt.subject]),))
+        return _ResumePlan(halt.kind, f"it has reached its {halt.subject}: pass a higher value")
     if halt.mismatch is not None and halt.mismatch.abandoned:
-        return _Plan(halt.kind, "resuming would choose a late result over its fallback: decide for this run alone")
-    return _Plan(halt.kind)
+        return _ResumePlan(
+            halt.kind, "resuming would choose a late result over its fallback: decide for this run alone"
+        )
+    return _ResumePlan(halt.kind)
 
 
-async def _carry_out(core: Core, run: RunSnapshot, plan: _Plan, remote: bool) -> ResumeEntry:
+async def _resume_as_planned(core: Core, run: RunSnapshot, plan: _ResumePlan, remote: bool) -> ResumeEntry:
     if plan.skip:
         action = "failed" if plan.reason == "unreadable" else "skipped"
         return ResumeEntry(run.run, action, plan.reason, plan.skip)
@@ -574,12 +582,12 @@ async def _carry_out(core: Core, run: RunSnapshot, plan: _Plan, remote: bool) ->
             return ResumeEntry(run.run, "skipped", plan.reason, "another process has resumed it in the meantime")
         if isinstance(error, OperationRejected) and error.reason == "run_conflict":
             return ResumeEntry(run.run, "skipped", plan.reason, str(error))
-        return _failure(core, run.run, plan.reason, error)
+        return _failed_entry(core, run.run, plan.reason, error)
     action = "resumed" if result.value in ("dispatched", "released") else "skipped"
     return ResumeEntry(run.run, action, plan.reason, result.text.removeprefix(f"run {run.run}: "))
 
 
-def _failure(core: Core, run: str, reason: ResumeReason | None, error: BaseException) -> ResumeEntry:
+def _failed_entry(core: Core, run: str, reason: ResumeReason | None, error: BaseException) -> ResumeEntry:
     if core.connection.trouble:  # the server is at fault, and every other run would wait for the same timeout
         raise error
     text = str(error) if isinstance(error, AgentbookError) else repr(error)
@@ -591,7 +599,7 @@ async def _update_code(core: Core, run: str, **options: bool) -> None:
     await in_thread(core.definitions.renew, [run], options)
 
 
-def _interactive() -> bool:
+def _is_interactive() -> bool:
     """Return whether this process is an IPython session, whose variables a command refers to."""
     return ipython_shell() is not None
 
@@ -600,6 +608,6 @@ async def _snapshot(core: Core, run: str) -> RunSnapshot:
     return (await storage.require(core.connection, run)).snapshot
 
 
-async def _status(core: Core, run: str) -> Result[str]:
+async def _status_result(core: Core, run: str) -> Result[str]:
     status = (await _snapshot(core, run)).shown.status
     return Result(status, f"run {run} is {status_word(status)}")

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     _Report = EvaluationReport[Any, Any, Any]
 
 _LONGEST_BASE64 = 100  # enough for a digest or an id
-_QUOTED = 70
+_QUOTED_CHARS = 70
 """Characters of each call that the summary quotes."""
 
 
@@ -113,7 +113,7 @@ class Comparison:
         self._runs = runs
         compared = [_side_by_side(runs[0], other) for other in runs[1:]]
         self._views = [
-            replace(view, why=_why(runs[0].snapshot, other.snapshot))
+            replace(view, why=_why_next_try(runs[0].snapshot, other.snapshot))
             for (view, _), other in zip(compared, runs[1:], strict=True)
         ]
         self._points = [point for _, point in compared]
@@ -201,16 +201,16 @@ def compare(*runs: object) -> Comparison | BatchComparison:
         )
     if len(runs) < 2:
         raise UsageError(f"compare() needs at least two runs, but got {len(runs)}.")
-    return Comparison([_outline(run) for run in cast("Sequence[Comparable]", runs)])
+    return Comparison([_read_run(run) for run in cast("Sequence[Comparable]", runs)])
 
 
 def compare_named(runs: Mapping[str, Run], messages: Mapping[str, str] | None = None) -> Comparison:
     """Compare runs, and show their keys in place of their ids. `messages` limits a run, by id, to one exchange."""
     messages = messages or {}
-    return Comparison([replace(_outline(run, messages.get(run.id)), id=name) for name, run in runs.items()])
+    return Comparison([replace(_read_run(run, messages.get(run.id)), id=name) for name, run in runs.items()])
 
 
-def _outline(handle: Comparable, message: str | None = None) -> _ComparedRun:
+def _read_run(handle: Comparable, message: str | None = None) -> _ComparedRun:
     run = as_loaded(handle)
     snapshot = run.snapshot.shown
     calls = [call for call in run.calls() if not _repeats_answer(call)]
@@ -225,11 +225,11 @@ def _outline(handle: Comparable, message: str | None = None) -> _ComparedRun:
     if any(isinstance(event.record, Stopped) and event.seq > last_call for event in history.events):
         answer = "(stopped)"
     seconds = history.totals.seconds
-    outline = _ComparedRun(snapshot.run, snapshot, _setup_of(snapshot, calls), calls, output, answer, seconds)
+    whole = _ComparedRun(snapshot.run, snapshot, _setup_of(snapshot, calls), calls, output, answer, seconds)
     exchanges = by_message(calls)
     if message is None or message not in exchanges or len(exchanges) == 1:
-        return outline
-    return _limited(outline, exchanges[message])
+        return whole
+    return _limited_to(whole, exchanges[message])
 
 
 def _repeats_answer(call: Call) -> bool:
@@ -237,8 +237,8 @@ def _repeats_answer(call: Call) -> bool:
     return call.kind == "tool" and call.name == FINAL_ANSWER and call.status == "completed"
 
 
-def _limited(run: _ComparedRun, calls: list[Call]) -> _ComparedRun:
-    """Return the outline of some consecutive exchanges of a conversation. Its duration is the sum of their calls."""
+def _limited_to(run: _ComparedRun, calls: list[Call]) -> _ComparedRun:
+    """Return a conversation with only the calls of some consecutive exchanges. Its duration is their sum."""
     if not run.calls:
         return run
     setup = _setup_of(run.snapshot, calls)
@@ -248,13 +248,14 @@ def _limited(run: _ComparedRun, calls: list[Call]) -> _ComparedRun:
     part = replace(run, setup=setup, calls=calls, seconds=sum(call.ms or 0 for call in executed) / 1000)
     if calls and calls[-1] is run.calls[-1]:
         return part
+    # The conversation has continued after these calls, so they ended with an answer, whatever its status is now.
     answer = _last_reply(calls)
     return replace(part, snapshot=run.snapshot.model_copy(update={"status": "completed"}), output=answer, answer=answer)
 
 
 def _setup_of(snapshot: RunSnapshot, calls: Sequence[Call]) -> dict[str, dict[str, str]]:
     setup: dict[str, dict[str, str]] = {}
-    for call in reversed(calls):  # the last request, because the first ones of a fork stand for the original's
+    for call in reversed(calls):  # use the last request, because a fork's first ones are copies from its original
         agent = call.parent.name if call.parent else ""
         if agent in setup:
             continue
@@ -290,7 +291,7 @@ def _last_reply(calls: Sequence[Call], default: object = "(no answer)") -> objec
         case {"tool_calls": [{"name": name, "input": answer}]} if name == FINAL_ANSWER:
             return answer
         case _:
-            return _outcome(reply)
+            return _outcome_text(reply)
 
 
 def _side_by_side(first: _ComparedRun, second: _ComparedRun) -> tuple[SideBySide, str | None]:
@@ -300,13 +301,13 @@ def _side_by_side(first: _ComparedRun, second: _ComparedRun) -> tuple[SideBySide
     right_rest = second.calls[right_end:]
     if not left_rest and not right_rest:
         return _call_by_call(first, second)
-    view, point = _call_by_call(_up_to(first, left_end), _up_to(second, right_end))
+    view, point = _call_by_call(_first_calls(first, left_end), _first_calls(second, right_end))
     if left_rest:
-        return replace(view, omitted=_further("first", left_rest)), point or left_rest[0].position
-    return replace(view, omitted=_further("second", right_rest)), point
+        return replace(view, omitted=_note_on_further_messages("first", left_rest)), point or left_rest[0].position
+    return replace(view, omitted=_note_on_further_messages("second", right_rest)), point
 
 
-def _why(first: RunSnapshot, second: RunSnapshot) -> str:
+def _why_next_try(first: RunSnapshot, second: RunSnapshot) -> str:
     """Say why the second run was started, if it is the try that has followed the first."""
     number = try_number(second.run)
     reasons = second.as_try.changes if second.as_try else ()
@@ -329,18 +330,18 @@ def _shared_lengths(first: Sequence[Call], second: Sequence[Call]) -> tuple[int,
 
 
 def _follow_ups(calls: Sequence[Call]) -> tuple[str, ...]:
-    return tuple(_described(call) for call in calls if is_follow_up(call))
+    return tuple(_call_text(call) for call in calls if is_follow_up(call))
 
 
-def _up_to(run: _ComparedRun, end: int) -> _ComparedRun:
-    part = _limited(run, run.calls[:end])
+def _first_calls(run: _ComparedRun, end: int) -> _ComparedRun:
+    part = _limited_to(run, run.calls[:end])
     if part.status != "completed":
         return part
     # An earlier answer exists only as a reply, which would never equal the other run's typed output.
     return replace(part, answer=_last_reply(part.calls, part.answer))
 
 
-def _further(side: str, calls: Sequence[Call]) -> str:
+def _note_on_further_messages(side: str, calls: Sequence[Call]) -> str:
     message, *later = _follow_ups(calls)
     count = words.plural(1 + len(later), "further message")
     lead = "starting with " if later else ""
@@ -348,6 +349,7 @@ def _further(side: str, calls: Sequence[Call]) -> str:
 
 
 def _call_by_call(first: _ComparedRun, second: _ComparedRun) -> tuple[SideBySide, str | None]:
+    """Compare all calls of two runs. Return the view, and the position in `first` at which they diverge."""
     setup = list(_setup_changes(first, second))
     calls = list(_matched(_comparable_calls(first, second), _comparable_calls(second, first)))
     before = Counter(map(_arguments, first.calls))
@@ -365,11 +367,11 @@ def _call_by_call(first: _ComparedRun, second: _ComparedRun) -> tuple[SideBySide
         ending = "and have the same result" if result.same else "but their results differ"
         summary = f"The runs make the same {words.plural(first.count, 'call')}{order}, {ending}."
     view = SideBySide((first.id, second.id), summary, setup, pairs, result, (first.totals, second.totals))
-    return replace(view, typed=(_typed(first.answer), _typed(second.answer))), point
+    return replace(view, typed=(_structured(first.answer), _structured(second.answer))), point
 
 
-def _typed(answer: object) -> JsonValue:
-    """Return an answer with fields or items in its own order, which its text does not keep. None for any other."""
+def _structured(answer: object) -> JsonValue:
+    """Return a dict or a list as JSON data with its keys in their order, which `_json` would sort. Otherwise None."""
     if not isinstance(answer, dict | list):
         return None
     return json.loads(json.dumps(_without_binary(answer), default=repr))
@@ -393,8 +395,8 @@ def _comparable_calls(run: _ComparedRun, other: _ComparedRun) -> list[Call]:
 
 def _matched(left: Sequence[Call], right: Sequence[Call]) -> Iterator[tuple[Call | None, Call | None]]:
     """Pair identical calls, and between those, calls of the same tool, step or question."""
-    left_keys = [(_identity(call), _described(call)) for call in left]
-    right_keys = [(_identity(call), _described(call)) for call in right]
+    left_keys = [(_identity(call), _call_text(call)) for call in left]
+    right_keys = [(_identity(call), _call_text(call)) for call in right]
     for _, before, after in aligned(left_keys, right_keys):
         yield from _matched_by_identity(left[before.start : before.stop], right[after.start : after.stop])
 
@@ -414,13 +416,14 @@ def _matched_by_identity(left: Sequence[Call], right: Sequence[Call]) -> Iterato
 
 
 def _identity(call: Call) -> tuple[str, str]:
+    """Return what two calls must share to be paired. Replies are paired even if their models differ."""
     if call.kind == "model":
         return call.kind, ""
     return call.kind, call.name
 
 
 def _arguments(call: Call) -> _Arguments:
-    name = call.name.partition("·")[0]
+    name = call.name.partition("·")[0]  # `pay·2` is the second call of `pay`
     if call.kind == "step" and call.input is None:
         for event in reversed(call.events):
             digest = getattr(event.record, "approved", None) or getattr(event.record, "args", None)
@@ -443,8 +446,8 @@ def _pair(left: Call | None, right: Call | None, shared: set[_Arguments]) -> Pai
 
     either = left or right
     assert either is not None
-    old = _described(left) if left else None
-    new = _described(right) if right else None
+    old = _call_text(left) if left else None
+    new = _call_text(right) if right else None
     moved = False
     # The arguments of a step and of a fork's copy of it may differ in their idempotency keys.
     if left and right and old == new and _origins(left).isdisjoint(_origins(right)):
@@ -471,19 +474,21 @@ def _with_moves(pairs: list[Pair]) -> list[Pair]:
     calls = [pair for pair in pairs if pair.label in ("step", "tool") and not pair.same]
     left = Counter(pair.left for pair in calls)
     right = Counter(pair.right for pair in calls)
-    moved = {None, *(text for text in left if left[text] == right[text])}
+    moved = {text for text in left if left[text] == right[text]}
+    moved.add(None)  # the empty side of a call that has no counterpart in its row
     moves = {pair: replace(pair, moved=True) for pair in calls if {pair.left, pair.right} <= moved}
     return [moves.get(pair, pair) for pair in pairs]
 
 
 def _divergence(left: Call | None, right: Call | None) -> str:
+    """Describe the first pair of calls that differ."""
     either = left or right
     assert either is not None
     if left is None or right is None:
         kind = "model reply" if either.kind == "model" else either.kind
         side = "first" if left else "second"
-        what = f"only the {side} has the {kind} {_quoted(_described(either))}"
-    elif _described(left) == _described(right):
+        what = f"only the {side} has the {kind} {_quoted(_call_text(either))}"
+    elif _call_text(left) == _call_text(right):
         what = f"the step {_quoted(left.name)} has other arguments"
     else:
         what = _contrast(left, right)
@@ -492,16 +497,16 @@ def _divergence(left: Call | None, right: Call | None) -> str:
 
 def _contrast(left: Call, right: Call) -> str:
     subject = ""
-    old = _described(left)
-    new = _described(right)
+    old = _call_text(left)
+    new = _call_text(right)
     if left.kind == "model":
         subject = "the model's reply is "
     elif left.kind == "input":
         subject = "the message is "
-    elif _asked(left) == _asked(right):
-        subject = f"the outcome of {sentence(_asked(left), _QUOTED)} is "
-        old = _outcome(left)
-        new = _outcome(right)
+    elif _request_text(left) == _request_text(right):
+        subject = f"the outcome of {sentence(_request_text(left), _QUOTED_CHARS)} is "
+        old = _outcome_text(left)
+        new = _outcome_text(right)
     start = _start_of_quote(old, new)
     if start:
         old = f"…{old[start:]}"
@@ -512,35 +517,35 @@ def _contrast(left: Call, right: Call) -> str:
 def _start_of_quote(old: str, new: str) -> int:
     """Return how much of a long common prefix to skip, so that the quotes reach the first difference."""
     old_prefix, new_prefix = next(iter(word_diff(old, new)))
-    if old_prefix != new_prefix or len(old_prefix) <= _QUOTED // 2:
+    if old_prefix != new_prefix or len(old_prefix) <= _QUOTED_CHARS // 2:
         return 0
-    return old_prefix.rfind(" ", 0, -_QUOTED // 3) + 1
+    return old_prefix.rfind(" ", 0, -_QUOTED_CHARS // 3) + 1
 
 
 def _quoted(text: str) -> str:
-    short = sentence(" ".join(text.split()), _QUOTED)
+    short = sentence(" ".join(text.split()), _QUOTED_CHARS)
     has_quotes = len(short) > 1 and short[0] == short[-1] == '"'
     return short if has_quotes else f"‘{short}’"
 
 
-def _described(call: Call) -> str:
+def _call_text(call: Call) -> str:
     """Return all that is compared of a call, in full."""
     if call.kind in ("model", "input"):
-        return _outcome(call)
+        return _outcome_text(call)
     if call.kind == "sleep":
-        return _asked(call)
-    return f"{_asked(call)} → {_outcome(call)}"
+        return _request_text(call)
+    return f"{_request_text(call)} → {_outcome_text(call)}"
 
 
-def _asked(call: Call) -> str:
+def _request_text(call: Call) -> str:
     if call.kind == "question":
         return _text(call.input)
     if call.kind == "sleep" or call.input is None:
         return call.name
-    return _invocation(call.name, call.input)
+    return _invocation_text(call.name, call.input)
 
 
-def _outcome(call: Call) -> str:
+def _outcome_text(call: Call) -> str:
     if call.error is not None:
         return f"{call.error.type}: {call.error.message}"
     if call.status != "completed":
@@ -560,7 +565,7 @@ def _reply_text(output: JsonValue) -> str:
                 lines.append(_text(reply["text"]))
             for call in requested:
                 if isinstance(call, dict):
-                    lines.append(_invocation(str(call.get("name")), call.get("input")))
+                    lines.append(_invocation_text(str(call.get("name")), call.get("input")))
             return "\n".join(lines)
         case {"text": str() as text}:
             return text
@@ -568,7 +573,7 @@ def _reply_text(output: JsonValue) -> str:
             return _json(output)
 
 
-def _invocation(name: str, arguments: JsonValue) -> str:
+def _invocation_text(name: str, arguments: JsonValue) -> str:
     if arguments is None:
         return f"{name}()"
     if not isinstance(arguments, dict):

@@ -53,11 +53,11 @@ from agentbook.views.untrusted_text import visible
 log = logging.getLogger(__name__)
 
 _BATCH_SECONDS = 0.025  # the minimum time between refreshes, so that changes are shown in batches
-_SHARE = 5  # refreshing takes at most a fifth of the time, so that a long run does not occupy its own loop
-_LONG = 1000  # above this many records, views are built in a thread: the loop must keep sending heartbeats
+_REFRESH_SHARE = 5  # refreshing takes at most a fifth of the time, so that a long run does not occupy its own loop
+_LONG_RUN = 1000  # above this many records, views are built in a thread: the loop must keep sending heartbeats
 _FINISHED_SECONDS = 20.0  # poll finished runs rarely: a notebook has many, and reopening one is announced
 CONNECTION_SECONDS = 0.25
-_ALIVE_SECONDS = 3.0
+_HEARTBEAT_SECONDS = 3.0
 
 Changed = Callable[[list[ViewMessage]], None]
 
@@ -87,17 +87,17 @@ class LiveRun:
         self.trouble = ""
         self._read_error = ""
         self.inputs_changed = True
-        self._growing = TimelineBuilder(self.history)
+        self._timeline_builder = TimelineBuilder(self.history)
         self._sub_agents = FollowedSubAgents(book.core, self.add_to)
-        self._building = asyncio.Lock()  # no record is added meanwhile
-        self._catching_up = asyncio.Lock()  # or views that open together would each read the whole journal
-        self._views: dict[LiveView, asyncio.Event] = {}
+        self._building = asyncio.Lock()  # held while the views are built, so that no record is added
+        self._catching_up = asyncio.Lock()  # views that open together read the journal only once
+        self._views: dict[LiveView, asyncio.Event] = {}  # an event is set once its view has been built
         self._changed = asyncio.Event()
         self._idle = Idleness()
         self._following: asyncio.Task[None] | None = None
-        self._happened = time.monotonic()
+        self._changed_at = time.monotonic()
         self._refresh_started = 0.0
-        self._took = (0.0, 0.0)
+        self._refresh_seconds = (0.0, 0.0)
         self._snapshot = SnapshotCache(book.core.connection, run)
         self._probe = HolderProbe(book.core.connection, self.records, self._changed.set)
         book.core.refusals.listen(run, self.wake)
@@ -143,7 +143,7 @@ class LiveRun:
         final = (await self._snapshot.load()).shown.final
         last = 0
         if final and final.journal_seq:
-            last = final.journal_seq  # it may have been idle before, after an earlier answer
+            last = final.journal_seq  # ignore an idle state that followed an earlier answer
         while not self._idle.has_stopped_since(last):
             await self._wait_for_idle()
 
@@ -160,7 +160,7 @@ class LiveRun:
             idle.cancel()
 
     def mark_changed(self) -> None:
-        self._happened = time.monotonic()
+        self._changed_at = time.monotonic()
         self._changed.set()
 
     def close(self) -> None:
@@ -184,8 +184,8 @@ class LiveRun:
         connection = self.book.core.connection
         # Each save of the snapshot or of an input is also a core message on its subject.
         handlers = {
-            connection.names.run(self.run): self._saved,
-            connection.names.subject("input", self.run, "*", "*"): self._input_changed,
+            connection.names.run(self.run): self._on_saved,
+            connection.names.subject("input", self.run, "*", "*"): self._on_input_changed,
         }
         async with AsyncExitStack() as subscriptions:
             for subject, handler in handlers.items():
@@ -193,7 +193,7 @@ class LiveRun:
                 subscriptions.push_async_callback(subscription.close)
             await self._catch_up()
             async with asyncio.TaskGroup() as group:
-                beside = [group.create_task(self._read()), group.create_task(self._watch_connection())]
+                helpers = [group.create_task(self._read_new_records()), group.create_task(self._watch_connection())]
                 try:
                     while await self._refresh():
                         await self._throttle()
@@ -201,11 +201,12 @@ class LiveRun:
                     # From here on this task only closes: a new view needs a new task.
                     self._following = None
                     self._probe.cancel()
-                for task in beside:
+                for task in helpers:
                     task.cancel()
 
     async def _throttle(self) -> None:
-        not_before = self._refresh_started + max(_BATCH_SECONDS, _SHARE * min(self._took))
+        """Wait for a change or the next poll, and then until the next refresh is allowed."""
+        not_before = self._refresh_started + max(_BATCH_SECONDS, _REFRESH_SHARE * min(self._refresh_seconds))
         with suppress(TimeoutError):
             async with asyncio.timeout(self._poll_interval()):
                 await self._changed.wait()
@@ -215,10 +216,10 @@ class LiveRun:
         if self._snapshot.is_being_saved():
             return _BATCH_SECONDS
         run = self._snapshot.latest
-        if run is None or self._refresh_started <= self._happened + POLL_SECONDS:
+        if run is None or self._refresh_started <= self._changed_at + POLL_SECONDS:
             return POLL_SECONDS
         # Refreshing a long run every second is too expensive while it only waits.
-        is_long_and_waiting = len(self.records) > _LONG and run.status not in AT_WORK
+        is_long_and_waiting = len(self.records) > _LONG_RUN and run.status not in AT_WORK
         if run.finished or is_long_and_waiting:
             return _FINISHED_SECONDS
         return POLL_SECONDS
@@ -235,7 +236,7 @@ class LiveRun:
         except JournalError as error:
             log.debug("run %s: could not read the whole journal yet: %s", self.run, error)
 
-    async def _read(self) -> None:
+    async def _read_new_records(self) -> None:
         start = max(self.records, default=0) + 1
         feed = Subscriber(self.book.core.connection, self.run, start, on_preview=self._on_preview, skip_unreadable=True)
         try:
@@ -282,11 +283,11 @@ class LiveRun:
                 self.mark_changed()
             await asyncio.sleep(CONNECTION_SECONDS)
 
-    async def _saved(self, _: Message) -> None:
+    async def _on_saved(self, _: Message) -> None:
         self._snapshot.note_save()
         self.mark_changed()
 
-    async def _input_changed(self, _: Message) -> None:
+    async def _on_input_changed(self, _: Message) -> None:
         self.inputs_changed = True
         self.mark_changed()
 
@@ -301,7 +302,9 @@ class LiveRun:
             return True
         holder = await self._holder(run)
         known = facts(self.book.core, run, holder)
-        complete = self._caught_up(run.shown)  # a record that arrives later may name a sub-agent that is not read yet
+        complete = self._has_last_record(
+            run.shown
+        )  # a record that arrives later may name a sub-agent that is not read yet
         await self._sub_agents.read(self.history, run.status)
         views = list(self._views)
         for view in views:
@@ -310,7 +313,7 @@ class LiveRun:
             if known.no_holder and self._probe.is_outdated:
                 known = replace(known, no_holder=False)  # the probe may have come between two turns
                 self.mark_changed()
-            if len(self.records) + self._sub_agents.records > _LONG:
+            if len(self.records) + self._sub_agents.records > _LONG_RUN:
                 timeline, took = await asyncio.to_thread(self._build, known, views)
             else:
                 timeline, took = self._build(known, views)
@@ -321,22 +324,25 @@ class LiveRun:
         started = time.thread_time()
         for view in views:
             view.publish(view.rebuild(timeline))
-        # Keep two measurements: one may include a garbage collection.
-        self._took = (self._took[1], took + time.thread_time() - started)
+        # `_throttle` takes the lower of two measurements, because one may include a garbage collection.
+        self._refresh_seconds = (self._refresh_seconds[1], took + time.thread_time() - started)
         if complete or not run.shown.ended:
             for view in views:
                 self._views[view].set()
             # A run without a holder counts as idle once nothing has happened for a while.
-            calm = time.monotonic() > self._happened + POLL_SECONDS
+            is_quiet = time.monotonic() > self._changed_at + POLL_SECONDS
             self._idle.update(
-                run.status, next(reversed(self.records), 0), lost=calm and (known.no_holder or known.silent)
+                run.status, next(reversed(self.records), 0), lost=is_quiet and (known.no_holder or known.silent)
             )
-        is_final = run.ended and complete and len(views) == len(self._views)
+        has_new_view = len(views) != len(self._views)
+        is_final = run.ended and complete and not has_new_view
         return not is_final or self._changed.is_set()
 
     def _build(self, known: RunFacts, views: Sequence[LiveView]) -> tuple[Timeline, float]:
         started = time.thread_time()
-        timeline = self._growing.build(known).adopt(partial(self._sub_agents.timeline, no_holder=known.no_holder))
+        timeline = self._timeline_builder.build(known).adopt(
+            partial(self._sub_agents.timeline, no_holder=known.no_holder)
+        )
         for view in views:
             view.prepare(known, timeline)
         return timeline, time.thread_time() - started
@@ -350,7 +356,7 @@ class LiveRun:
             self.mark_changed()
         return holder
 
-    def _caught_up(self, run: RunSnapshot) -> bool:
+    def _has_last_record(self, run: RunSnapshot) -> bool:
         last = run.final.journal_seq if run.final else None
         return last is None or last in self.records
 
@@ -409,7 +415,7 @@ class LiveView(ABC):
 
     @abstractmethod
     def troubled(self) -> list[ViewMessage]:
-        """Return the widget messages that report an unavailable server, which a normal refresh would need to reach."""
+        """Return the widget messages that report an unavailable server. A refresh cannot, as it reads from there."""
 
     async def reload(self, run: RunSnapshot) -> None:  # noqa: B027 - most views show what is recorded
         """Reload the data that does not come from the journal, if it may have changed."""
@@ -447,7 +453,8 @@ class LiveTimeline(LiveView):
 class LiveChat(LiveView):
     """The live chat of a run. Unless it is `with_tries`, it shows nothing that comes from another try.
 
-    Its listeners get the changes of the drafts, and `CHAT_CHANGED`. Each finds the changes of the part that it shows.
+    Listeners get the changes of the drafts. For any other change they get `CHAT_CHANGED`, and compare the part of
+    the chat that they show.
 
     Attributes:
         in_flight: what the calls that are not recorded yet have streamed. Any thread may read it.
@@ -460,17 +467,17 @@ class LiveChat(LiveView):
         self._prepared = self.chat
         self._transcript = Transcript(live.history)
         self._input: JsonValue = None
-        self._large: deque[Record] = deque()
+        self._unfilled: deque[Record] = deque()  # records whose large values have not been fetched
         self.in_flight: tuple[InFlight, ...] = ()
         self._drafts = Drafts(live.histories)
         self._no_holder = False
-        self._shown: tuple[Draft, ...] = ()
-        self._flushed = 0.0
-        self._rendering = 0.0
-        self._alive = 0.0
-        self._flushing: asyncio.TimerHandle | None = None
-        self._polled = 0.0
-        self._seen: RunSnapshot | None = None
+        self._shown_drafts: tuple[Draft, ...] = ()
+        self._flushed_at = 0.0
+        self._render_seconds = 0.0
+        self._heartbeat_at = 0.0
+        self._flush_timer: asyncio.TimerHandle | None = None
+        self._polled_at = 0.0
+        self._polled_snapshot: RunSnapshot | None = None
         self._pending: tuple[list[InputStatus], list[Ask]] = ([], [])
         self._tries = TryReader(live.book.core.connection)
         self._earlier: tuple[RunSnapshot, list[EarlierRun]] | None = None
@@ -500,38 +507,38 @@ class LiveChat(LiveView):
     @property
     def drafts(self) -> tuple[Draft, ...]:
         """The calls in flight, as the listeners have received them."""
-        return self._shown
+        return self._shown_drafts
 
     def previewed(self, preview: Preview) -> None:
-        if self._drafts.receive(preview) and self._flushing is None:
-            interval = max(FLUSH_SECONDS, _SHARE * self._rendering)
-            wait = max(0.0, self._flushed + interval - time.monotonic())
-            self._flushing = asyncio.get_running_loop().call_later(wait, self.flush)
+        if self._drafts.receive(preview) and self._flush_timer is None:
+            interval = max(FLUSH_SECONDS, _REFRESH_SHARE * self._render_seconds)
+            wait = max(0.0, self._flushed_at + interval - time.monotonic())
+            self._flush_timer = asyncio.get_running_loop().call_later(wait, self.flush)
 
     def recorded(self, record: Record) -> None:
         if references(record):
-            self._large.append(record)
+            self._unfilled.append(record)
 
     def flush(self) -> None:
         """Send the streamed text that the listeners have not received yet."""
-        if self._flushing is not None:
-            self._flushing.cancel()
-        self._flushing = None
-        self._flushed = time.monotonic()
-        shown = self._rendered()
-        self._rendering = time.monotonic() - self._flushed
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
+        self._flush_timer = None
+        self._flushed_at = time.monotonic()
+        shown = self._render_drafts()
+        self._render_seconds = time.monotonic() - self._flushed_at
         # Keep a draft until its record is shown, so that the text does not disappear in between.
         streaming = {draft.id for draft in shown}
-        kept = tuple(draft for draft in self._shown if draft.id not in streaming)
-        self.publish(self._drafted(shown + kept))
+        kept = tuple(draft for draft in self._shown_drafts if draft.id not in streaming)
+        self.publish(self._show_drafts(shown + kept))
 
-    def _rendered(self) -> tuple[Draft, ...]:
+    def _render_drafts(self) -> tuple[Draft, ...]:
         self.in_flight = () if self._no_holder else self._drafts.shown()
         return tuple(map(render_draft, self.in_flight))
 
-    def _drafted(self, shown: tuple[Draft, ...]) -> list[ViewMessage]:
-        changed = chat_display.drafted(self._shown, shown)
-        self._shown = shown
+    def _show_drafts(self, shown: tuple[Draft, ...]) -> list[ViewMessage]:
+        changed = chat_display.drafted(self._shown_drafts, shown)
+        self._shown_drafts = shown
         return changed
 
     def prepare(self, facts: RunFacts, timeline: Timeline) -> None:
@@ -546,19 +553,19 @@ class LiveChat(LiveView):
     def rebuild(self, timeline: Timeline) -> list[ViewMessage]:
         changed = self._update(self._prepared)
         self._no_holder = timeline.facts.no_holder or timeline.head.status == "cancelled"
-        if self.chat.frame.tone == "busy" and time.monotonic() > self._alive + _ALIVE_SECONDS:
-            self._alive = time.monotonic()
+        if self.chat.frame.tone == "busy" and time.monotonic() > self._heartbeat_at + _HEARTBEAT_SECONDS:
+            self._heartbeat_at = time.monotonic()
             changed.append({"type": "alive"})
-        return [*changed, *self._drafted(self._rendered())]
+        return [*changed, *self._show_drafts(self._render_drafts())]
 
     async def reload(self, run: RunSnapshot) -> None:
         await self._load_pending(run)
         try:
             if self._input is None:
                 self._input = (await storage.with_input(self.live.book.core.connection, run)).input
-            while self._large:
-                self._transcript.fill(await filled_to_show(self.live.book.core.connection, self._large[0]))
-                self._large.popleft()
+            while self._unfilled:
+                self._transcript.fill(await filled_to_show(self.live.book.core.connection, self._unfilled[0]))
+                self._unfilled.popleft()
             if self._with_tries:
                 await self._tries.read(run)
                 if self._earlier is None and run.status != "purged":
@@ -568,14 +575,14 @@ class LiveChat(LiveView):
 
     async def _load_pending(self, run: RunSnapshot) -> None:
         now = time.monotonic()
-        if not self.live.inputs_changed and run == self._seen and now < self._polled + POLL_SECONDS:
+        if not self.live.inputs_changed and run == self._polled_snapshot and now < self._polled_at + POLL_SECONDS:
             return
         self.live.inputs_changed = False
-        self._polled = now
+        self._polled_at = now
         connection = self.live.book.core.connection
         try:
             # The run's other views wait for this. The first call reads the whole journal.
-            async with asyncio.timeout(POLL_SECONDS * (1 + len(self.live.records) / _LONG)):
+            async with asyncio.timeout(POLL_SECONDS * (1 + len(self.live.records) / _LONG_RUN)):
                 inputs = await inputs_of(connection, run)
                 asks = await asks_of(self.live.book.core, run)
                 self._pending = (inputs, asks)
@@ -583,7 +590,7 @@ class LiveChat(LiveView):
             self.live.inputs_changed = True
             log.debug("run %s: could not read its inputs: %s", self.live.run, error)
             return
-        self._seen = run
+        self._polled_snapshot = run
 
 
 def _withdrawn(chat: Chat) -> list[str]:

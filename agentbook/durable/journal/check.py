@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from typing import NamedTuple
 
 from agentbook.base import codec
 from agentbook.base.notices import one_message
@@ -51,9 +52,7 @@ from agentbook.durable.journal.records import (
     ToolResult,
 )
 
-__all__ = ["CheckReport", "Violation", "check"]
-
-_UNSTORED = ("PayloadTooLarge", "ValueNotJournalable")
+_UNSTORED = ("PayloadTooLarge", "ValueNotJournalable")  # repeats `fold.UNSTORED`, to stay independent of the fold
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +108,7 @@ def check(records: Sequence[Record], *, turns: int | None = None, settled: bool 
     for rule in _RULES:
         found.extend(rule(records))
     if turns is not None:
-        found += _turns(records, turns, settled)
+        found += _turns_agree(records, turns, settled)
     return CheckReport(len(records), tuple(sorted(found, key=lambda violation: violation.seq)))
 
 
@@ -132,7 +131,7 @@ def _violation(rule: str, text: str, *records: Record | None) -> Violation:
     return Violation(rule, involved[-1].seq, text, involved)
 
 
-def _head(records: Sequence[Record]) -> Iterator[Violation]:
+def _head_is_present(records: Sequence[Record]) -> Iterator[Violation]:
     rule = "head present"
     if not records:
         return
@@ -148,7 +147,7 @@ def _head(records: Sequence[Record]) -> Iterator[Violation]:
             yield _violation(rule, f"its head is {record.head}, but the first record is {first.seq}", first, record)
 
 
-def _order(records: Sequence[Record]) -> Iterator[Violation]:
+def _records_in_order(records: Sequence[Record]) -> Iterator[Violation]:
     for before, after in pairwise(records):
         if after.seq <= before.seq:
             yield _violation("ascending sequences", f"it follows record {before.seq}", before, after)
@@ -192,7 +191,7 @@ def _dispatches(records: Sequence[Record]) -> Iterator[Violation]:
             paused = record
 
 
-def _numbers(records: Sequence[Record]) -> Iterator[Violation]:
+def _contiguous_numbers(records: Sequence[Record]) -> Iterator[Violation]:
     last: dict[str, Record] = {}
     for record in records:
         before = last.get(record.claim)
@@ -226,7 +225,7 @@ def _commits(records: Sequence[Record]) -> Iterator[Violation]:
             advancing[record.iteration] = record
 
 
-def _iterations(records: Sequence[Record]) -> Iterator[Violation]:
+def _consecutive_turns(records: Sequence[Record]) -> Iterator[Violation]:
     """Check that turns are consecutive, and that each claim refers to the commit that ended the previous turn."""
     last: Commit | None = None
     for record in records:
@@ -243,7 +242,7 @@ def _iterations(records: Sequence[Record]) -> Iterator[Violation]:
             last = record
 
 
-def _answers(records: Sequence[Record]) -> Iterator[Violation]:
+def _tool_results(records: Sequence[Record]) -> Iterator[Violation]:
     intents: dict[int, ToolIntent] = {}
     results: dict[int, ToolResult] = {}
     for record in records:
@@ -291,7 +290,7 @@ def _open_intents(records: Sequence[Record]) -> Iterator[Violation]:
                         yield Violation("every intent has a result", seq, text, (intent, record))
 
 
-def _inputs(records: Sequence[Record]) -> Iterator[Violation]:
+def _inputs_placed_once(records: Sequence[Record]) -> Iterator[Violation]:
     placed: dict[str, InputPlaced] = {}
     for record in records:
         if isinstance(record, InputPlaced):
@@ -301,7 +300,7 @@ def _inputs(records: Sequence[Record]) -> Iterator[Violation]:
                 yield _violation("each input placed once", text, before, record)
 
 
-def _keys(records: Sequence[Record]) -> Iterator[Violation]:
+def _call_keys(records: Sequence[Record]) -> Iterator[Violation]:
     by_key: dict[str, ToolIntent] = {}
     intents: dict[int, ToolIntent] = {}
     places: dict[tuple[int, int, str], ToolIntent | ToolResult] = {}
@@ -323,7 +322,7 @@ def _keys(records: Sequence[Record]) -> Iterator[Violation]:
             yield _violation("one position per key and attempt", text, same, record)
 
 
-def _reuse(records: Sequence[Record]) -> Iterator[Violation]:
+def _reused_results(records: Sequence[Record]) -> Iterator[Violation]:
     intents: dict[int, ToolIntent] = {}
     results: dict[int, ToolResult] = {}
     taken: dict[tuple[int, int, int], ToolResult] = {}
@@ -349,7 +348,7 @@ def _reuse(records: Sequence[Record]) -> Iterator[Violation]:
             yield _violation("each result reused once per attempt", text, before, record)
 
 
-def _states(records: Sequence[Record]) -> Iterator[Violation]:
+def _state_deltas(records: Sequence[Record]) -> Iterator[Violation]:
     """Check that each state delta refers to the previous commit and to the latest full copy of the state."""
     last: Commit | None = None
     full: int | None = None
@@ -368,20 +367,21 @@ def _states(records: Sequence[Record]) -> Iterator[Violation]:
         last = record
 
 
-def _turns(records: Sequence[Record], turns: int, settled: bool) -> Iterator[Violation]:
+def _turns_agree(records: Sequence[Record], turns: int, settled: bool) -> Iterator[Violation]:
     commits = [record for record in records if isinstance(record, Commit) and record.advancing]
     ahead = len(commits) - turns
-    if ahead != 0 and not (ahead == 1 and not settled):
+    allowed = (0,) if settled else (0, 1)
+    if ahead not in allowed:
         seq = commits[-1].seq if commits else 0
         text = f"the journal has {len(commits)} advancing commits, the engine counted {turns}"
         yield Violation("commits agree with the engine", seq, text, tuple(commits[-1:]))
 
 
-def steps(records: Sequence[Record]) -> Iterator[Violation]:
+def _step_intents(records: Sequence[Record]) -> Iterator[Violation]:
     """Check that a step has one value and one open intent at a time, and that each outcome closes an open intent."""
     values: dict[str, StepValue] = {}
-    newest: dict[str, _Marker] = {}
-    by_seq: dict[int, _Marker] = {}
+    newest: dict[str, _StepIntent] = {}
+    by_seq: dict[int, _StepIntent] = {}
     for record in records:
         if isinstance(record, StepValue | StepError) and record.replaces:
             replaced = values.pop(record.name, None)
@@ -393,24 +393,25 @@ def steps(records: Sequence[Record]) -> Iterator[Violation]:
                 before = newest.get(record.name)
                 if record.name in values:
                     yield _conflict("no step starts after it has a value", record, values[record.name])
-                elif before is not None and not before.runs_again:
+                elif before is not None and not before.may_run_again:
                     yield _conflict("one open intent per step", record, before.ended or before.record)
-                newest[record.name] = by_seq[record.seq] = _Marker(record)
+                newest[record.name] = by_seq[record.seq] = _StepIntent(record)
             case StepValue():
-                yield from _value(record, values, newest.get(record.name))
+                yield from _step_value(record, values, newest.get(record.name))
             case StepError():
-                marker = newest.get(record.name)
-                safe = record.args is not None
-                if not safe and (marker is None or marker.ended is not None):
-                    yield _no_marker(record, marker)
-                if marker is not None and not safe:
-                    marker.ended = record
+                intent = newest.get(record.name)
+                if record.args is not None:
+                    continue  # the error of a safe step, which has no intent
+                if intent is None or intent.ended is not None:
+                    yield _no_open_intent(record, intent)
+                if intent is not None:
+                    intent.ended = record
             case Resolution() if record.of in by_seq:
-                marker = by_seq[record.of]
-                unknown = isinstance(marker.ended, StepError | Resolution) and marker.ended.outcome == "unknown"
-                if marker.ended is not None and not unknown:
-                    yield _conflict("a resolution closes an open intent", record, marker.ended)
-                marker.ended = record
+                intent = by_seq[record.of]
+                unknown = isinstance(intent.ended, StepError | Resolution) and intent.ended.outcome == "unknown"
+                if intent.ended is not None and not unknown:
+                    yield _conflict("a resolution closes an open intent", record, intent.ended)
+                intent.ended = record
 
 
 def _conflict(rule: str, record: Record, before: Record) -> Violation:
@@ -418,53 +419,53 @@ def _conflict(rule: str, record: Record, before: Record) -> Violation:
 
 
 @dataclass(slots=True)
-class _Marker:
+class _StepIntent:
     """A step's intent, and the record that closed it (None while it is open)."""
 
     record: StepAttempt
     ended: Record | None = None
 
     @property
-    def runs_again(self) -> bool:
+    def may_run_again(self) -> bool:
         """True if the step ended with a definite error or was resolved as ``did_not_happen``, so it may rerun."""
         if isinstance(self.ended, StepError):
             return self.ended.outcome != "unknown"
         return isinstance(self.ended, Resolution) and self.ended.outcome == "did_not_happen"
 
 
-def _value(record: StepValue, values: dict[str, StepValue], marker: _Marker | None) -> Iterator[Violation]:
+def _step_value(record: StepValue, values: dict[str, StepValue], intent: _StepIntent | None) -> Iterator[Violation]:
     before = values.setdefault(record.name, record)
     if before is not record:
         yield _conflict("one value per step", record, before)
-    elif marker is not None and marker.ended is None:
-        marker.ended = record
-    elif marker is not None and not marker.runs_again:
-        yield _no_marker(record, marker)
+    elif intent is not None and intent.ended is None:
+        intent.ended = record
+    elif intent is not None and not intent.may_run_again:
+        yield _no_open_intent(record, intent)
 
 
-def _no_marker(record: StepValue | StepError, marker: _Marker | None) -> Violation:
+def _no_open_intent(record: StepValue | StepError, intent: _StepIntent | None) -> Violation:
     rule = "an outcome closes an open intent"
-    if marker is None or marker.ended is None:
+    if intent is None or intent.ended is None:
         return _violation(rule, f"step {record.name!r} has no intent", record)
-    text = f"the intent at record {marker.record.seq} was already closed at record {marker.ended.seq}"
-    return _violation(rule, text, marker.record, marker.ended, record)
+    text = f"the intent at record {intent.record.seq} was already closed at record {intent.ended.seq}"
+    return _violation(rule, text, intent.record, intent.ended, record)
 
 
-def facts(records: Sequence[Record]) -> Iterator[Violation]:
+def _timers_questions_and_sagas(records: Sequence[Record]) -> Iterator[Violation]:
     """Check that each timer and question is recorded once and ends once, and that a saga fails once."""
     first: dict[tuple[str, str], Record] = {}
-    tries = 0
+    halts = 0
     for record in records:
         needs: tuple[str, str] | None = None
         if isinstance(record, Pause) and record.reason == "parked":
-            tries += 1
+            halts += 1
         match record:
             case Timer():
                 rule = "each timer once"
                 place = "timer", record.name
             case TimerFired():
                 # The code's own timers are set again in every turn and every retry.
-                timer = record.name or f"code {record.code} of retry {record.iteration}.{record.attempt}.{tries}"
+                timer = record.name or f"code {record.code} of retry {record.iteration}.{record.attempt}.{halts}"
                 rule = "each timer fires once"
                 place = "fired", timer
                 if record.name is not None:
@@ -495,7 +496,7 @@ def facts(records: Sequence[Record]) -> Iterator[Violation]:
             yield _conflict(rule, record, before)
 
 
-def closed_questions(records: Sequence[Record]) -> Iterator[Violation]:
+def _closed_questions(records: Sequence[Record]) -> Iterator[Violation]:
     """Check that a question is answered or closed but not both, and that no pause waits for a closed question."""
     answers: dict[str, Answer] = {}
     closed: dict[str, QuestionClosed] = {}
@@ -515,7 +516,7 @@ def closed_questions(records: Sequence[Record]) -> Iterator[Violation]:
                         yield _conflict("no pause waits for a closed question", record, closed[question])
 
 
-def pinned_errors(records: Sequence[Record]) -> Iterator[Violation]:
+def _pinned_errors(records: Sequence[Record]) -> Iterator[Violation]:
     """Check that a record pins only earlier errors or timeouts. A pinned error is one that replay must raise again.
 
     Also check that a step whose error is pinned does not run again, unless the user has overridden that.
@@ -548,7 +549,7 @@ def pinned_errors(records: Sequence[Record]) -> Iterator[Violation]:
                 yield _violation("only earlier errors are pinned", text, record)
 
 
-def rulings(records: Sequence[Record]) -> Iterator[Violation]:
+def _overrides(records: Sequence[Record]) -> Iterator[Violation]:
     """Check that each of the user's overrides for changed code (`StepRuling`) refers to a recorded step."""
     known: set[str] = set()
     completed: set[str] = set()
@@ -569,23 +570,23 @@ def rulings(records: Sequence[Record]) -> Iterator[Violation]:
                         yield _violation("an override refers to a recorded step", text, record)
 
 
-def replay_caught_up(records: Sequence[Record]) -> Iterator[Violation]:
+def _replay_caught_up(records: Sequence[Record]) -> Iterator[Violation]:
     """Check that no unsafe step starts before replay has reached all recorded ones, unless the user marked it added."""
-    markers: dict[int, StepAttempt] = {}
+    intents: dict[int, StepAttempt] = {}
     added: dict[str, int] = {}
     for record in records:
         if isinstance(record, StepRuling) and record.ruling == "added":
             added[record.name] = record.seq
         elif isinstance(record, StepAttempt):
-            markers[record.seq] = record
+            intents[record.seq] = record
             if record.unmatched is not None and added.get(record.asked or record.name, 0) < record.unmatched:
                 text = f"step {record.name!r} started while the step at record {record.unmatched} was unmatched"
                 yield _violation(
-                    "no unsafe call starts before the replay has caught up", text, markers.get(record.unmatched), record
+                    "no unsafe call starts before the replay has caught up", text, intents.get(record.unmatched), record
                 )
 
 
-def undos(records: Sequence[Record]) -> Iterator[Violation]:
+def _compensations(records: Sequence[Record]) -> Iterator[Violation]:
     """Check that each compensation belongs to a started call, follows a saga failure, and succeeds at most once."""
     starts: dict[int, Record] = {}
     undone: dict[int, SagaCompensated] = {}
@@ -610,7 +611,7 @@ def undos(records: Sequence[Record]) -> Iterator[Violation]:
                     undone[record.of] = record
 
 
-def resolutions(records: Sequence[Record]) -> Iterator[Violation]:
+def _resolutions(records: Sequence[Record]) -> Iterator[Violation]:
     """Check that only calls with an unknown outcome are resolved."""
     intents: set[int] = set()
     results: dict[int, ToolResult] = {}
@@ -622,12 +623,12 @@ def resolutions(records: Sequence[Record]) -> Iterator[Violation]:
                 results[record.intent] = record
             case Resolution() if record.of in intents:
                 result = results.get(record.of)
-                if result is not None and result.interrupted is None and not _unstored(result):
+                if result is not None and result.interrupted is None and not _is_unstored(result):
                     text = f"the intent at record {record.of} already has a result at record {result.seq}"
                     yield _violation("only unknown outcomes are resolved", text, result, record)
 
 
-def _unstored(result: ToolResult) -> bool:
+def _is_unstored(result: ToolResult) -> bool:
     return result.error is not None and result.error.type in _UNSTORED
 
 
@@ -661,7 +662,7 @@ def approvals(records: Sequence[Record]) -> Iterator[Violation]:
                     yield _violation(rule, "it was denied", denied[record.intent], record)
 
 
-def code_approvals(records: Sequence[Record]) -> Iterator[Violation]:
+def _code_approvals(records: Sequence[Record]) -> Iterator[Violation]:
     """Check that a call's permission was given for its tool, and that a restart waits for its approval."""
     tools: dict[str, str | None] = {}
     permitted: dict[str, str | None] = {}
@@ -694,7 +695,7 @@ def repetitions(records: Sequence[Record]) -> Iterator[Violation]:
     Args:
         records: one journal, or all journals of a run tree in sequence order.
     """
-    reply_of = _replies(records)
+    reply_of = _reply_by_seq(records)
     reuses = {(item.intent, reply_of[item.seq]) for item in records if isinstance(item, ToolResult) and item.reused}
     intents: dict[int, ToolIntent] = {}
     unknown: dict[int, ToolResult] = {}
@@ -703,7 +704,7 @@ def repetitions(records: Sequence[Record]) -> Iterator[Violation]:
         match record:
             case Answer():
                 allowed.add(record.id.removeprefix("approve:"))  # `approvals` checks that a denied call does not run
-            case ToolResult() if record.intent in intents and (record.interrupted is not None or _unstored(record)):
+            case ToolResult() if record.intent in intents and (record.interrupted is not None or _is_unstored(record)):
                 unknown[record.intent] = record
             case Resolution():
                 unknown.pop(record.of, None)
@@ -716,21 +717,27 @@ def repetitions(records: Sequence[Record]) -> Iterator[Violation]:
                 if exempt:
                     continue
                 for seq, result in unknown.items():
-                    later = reply_of[seq] != reply
-                    if result.run != record.run:
-                        later = result.seq < reply[-1]
-                    if later and intents[seq].name == record.name and (seq, reply) not in reuses:
+                    # Calls of one reply are siblings. A call in another journal counts if it ended before this reply.
+                    is_earlier = reply_of[seq] != reply if result.run == record.run else result.seq < reply.seq
+                    if is_earlier and intents[seq].name == record.name and (seq, reply) not in reuses:
                         text = f"{record.name} was started, but the outcome of its call at record {seq} is unknown"
                         yield _violation("no repetition without an approval", text, intents[seq], record)
 
 
-def _replies(records: Sequence[Record]) -> dict[int, tuple[int, int, int]]:
+class _Reply(NamedTuple):
+    iteration: int
+    attempt: int
+    seq: int
+
+
+def _reply_by_seq(records: Sequence[Record]) -> dict[int, _Reply]:
+    """Return the model reply that each record follows in its own journal."""
     newest: dict[str, int] = {}
-    found: dict[int, tuple[int, int, int]] = {}
+    found: dict[int, _Reply] = {}
     for record in records:
         if isinstance(record, ModelResponse):
             newest[record.run] = record.seq
-        found[record.seq] = record.iteration, record.attempt, newest.get(record.run, 0)
+        found[record.seq] = _Reply(record.iteration, record.attempt, newest.get(record.run, 0))
     return found
 
 
@@ -749,28 +756,28 @@ def _is_call_of(question: Question, answer: Answer | None, intent: ToolIntent) -
 
 
 _RULES: tuple[Callable[[Sequence[Record]], Iterable[Violation]], ...] = (
-    _head,
-    _order,
+    _head_is_present,
+    _records_in_order,
     _fence,
     _dispatches,
-    _numbers,
+    _contiguous_numbers,
     _commits,
-    _iterations,
-    _answers,
+    _consecutive_turns,
+    _tool_results,
     _open_intents,
-    _inputs,
-    _keys,
-    _reuse,
-    _states,
-    steps,
-    facts,
-    closed_questions,
-    pinned_errors,
-    rulings,
-    replay_caught_up,
-    undos,
-    resolutions,
+    _inputs_placed_once,
+    _call_keys,
+    _reused_results,
+    _state_deltas,
+    _step_intents,
+    _timers_questions_and_sagas,
+    _closed_questions,
+    _pinned_errors,
+    _overrides,
+    _replay_caught_up,
+    _compensations,
+    _resolutions,
     approvals,
-    code_approvals,
+    _code_approvals,
     repetitions,
 )

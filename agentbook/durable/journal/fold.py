@@ -149,12 +149,14 @@ class Fold:
     memo_size: int = field(default=0, compare=False)
 
     def attempt(self, number: int) -> PastAttempt:
+        """Return an attempt of the current turn, and create it if it has no records yet."""
         past = self.attempts.get(number)
         if past is None:
             past = self.attempts[number] = PastAttempt()
         return past
 
     def earlier_calls(self, attempt: int) -> Iterator[PastCall]:
+        """Yield the tool calls of the current turn's attempts before `attempt`, in order."""
         for number in sorted(self.attempts):
             if number < attempt:
                 yield from self.attempts[number].tool_calls()
@@ -182,6 +184,7 @@ class Fold:
 
     def has_unsafe_in_flight(self) -> bool:
         """Return whether the newest claim has an unsafe call in flight. Thread-safe."""
+        # `list` copies the values at once, because the holder's thread may add records in the meantime.
         starts = [
             *(call.intent for call in list(self.intents.values()) if call.open),
             *(step.marker for step in list(self.facts.steps.values()) if step.outcome_unknown and step.error is None),
@@ -215,16 +218,16 @@ class Fold:
         if record.redacted:
             self.redacted = merged_redactions(self.redacted, record.redacted)
         self.bytes_since_memo += size + _READ_OVERHEAD
-        self.claims_in_row = self._claims_in_row(record)
+        self.claims_in_row = self._claims_in_row_after(record)
         self.run_state = self.run_state.after(record)
         paid = paid_usage(record)
         if paid is not None:
             self.spent += paid
-        closed_by = self.closed_by
+        previously_closed_by = self.closed_by
         if record.kind in FENCING:
             self.fence = record.claim
             if not isinstance(record, Resolution | StepRuling | StepSkipped):
-                # Such a record leaves the newest claim closed. Only the next dispatch resumes the run.
+                # Those three fence too, but leave the newest claim closed: only the next dispatch resumes the run.
                 self.closed_by = None
         if record.iteration > self.iteration:
             self.iteration = record.iteration
@@ -234,9 +237,9 @@ class Fold:
         if record.kind in ("step.attempt", "step.value"):
             self._add_step(record)  # fast path for the most common records: class patterns are slow
         elif isinstance(record, Claim):
-            self._add_claim(record, closed_by)
+            self._add_claim(record, previously_closed_by)
         else:
-            self._add_to_attempt(record, past)
+            self._add_other(record, past)
 
     def _add_step(self, record: Record) -> None:
         self.facts.add(record)
@@ -244,7 +247,7 @@ class Fold:
             self._note_parts(record)
             self._note_values(record)
         elif type(record) is StepAttempt and (record.child or self.intents):
-            self._note_owner(record)
+            self._note_child_or_owner(record)
 
     def _add_claim(self, record: Claim, closed_by: Record | None) -> None:
         """Apply a claim. `closed_by` is the record that closed the previous claim, if any."""
@@ -259,7 +262,7 @@ class Fold:
         self.holder = record
         self.book = self.book or record.book
 
-    def _add_to_attempt(self, record: Record, past: PastAttempt) -> None:
+    def _add_other(self, record: Record, past: PastAttempt) -> None:
         match record:
             case ModelResponse():
                 self._add_response(record, past)
@@ -287,7 +290,7 @@ class Fold:
             case Pause():
                 self._add_pause(record, past)
             case Commit():
-                self._commit(record, past)
+                self._add_commit(record, past)
             case _:
                 self.facts.add(record)
                 self.purged |= record.kind == "purged"
@@ -350,28 +353,28 @@ class Fold:
             while len(self.recent_values) > _RECENT_VALUES:
                 del self.recent_values[next(iter(self.recent_values))]
 
-    def _note_owner(self, marker: StepAttempt) -> None:
+    def _note_child_or_owner(self, marker: StepAttempt) -> None:
         if marker.child is not None:
             self.children.add(marker.child)
             return
-        key = marker.name.partition("/")[0]
+        key = marker.name.partition("/")[0]  # the name of a step inside a tool starts with the key of the tool's call
         for call in self.intents.values():
             if call.intent is not None and call.intent.key == key:
                 self.step_owners[key] = call.intent
 
-    def _claims_in_row(self, record: Record) -> int:
+    def _claims_in_row_after(self, record: Record) -> int:
         if type(record) is not Claim:
             # These two are not progress: the request failed, and the call may crash again.
             return self.claims_in_row if type(record) in (FailedRequest, StepStarted) else 0
         if record.in_place:
             return self.claims_in_row or 1  # the code did not crash
         # A forced takeover resets the count, but only with its first claim, so that later crashes still count.
-        taken_over = record.forced and (self.holder is None or self.holder.dispatch != record.dispatch)
+        is_takeover = record.forced and (self.holder is None or self.holder.dispatch != record.dispatch)
         # So does a new attempt: the previous one may have timed out without a crash.
-        tried_again = self.holder is not None and record.attempt > self.holder.attempt
-        return 1 if taken_over or tried_again else self.claims_in_row + 1
+        is_new_attempt = self.holder is not None and record.attempt > self.holder.attempt
+        return 1 if is_takeover or is_new_attempt else self.claims_in_row + 1
 
-    def _commit(self, record: Commit, past: PastAttempt) -> None:
+    def _add_commit(self, record: Commit, past: PastAttempt) -> None:
         # The fold holds the state itself, so drop the commit's copy.
         stripped = codec.replaced(record, {"state": None, "output": None})
         past.commit = stripped
@@ -392,7 +395,7 @@ class Fold:
 
     def stored_state(self, state: JsonValue) -> StoredState:
         """Return the form in which the commit of the current turn stores `state`."""
-        own = self._outcomes() if self.recent_values else {}
+        own = self._outcomes_of_turn() if self.recent_values else {}
         values = {key: reference for key, reference in self.recent_values.items() if reference[0] in own}
         base = self.last_commit.seq if self.last_commit else None
         return store(self.state, state, base=base, snapshot=self.snapshot, values=values)
@@ -401,9 +404,10 @@ class Fold:
         """Return the state that a commit of the current turn leaves. Raises as `restore` does."""
         if commit.snapshot is None:
             return commit.state
-        return restore(self.state, commit, self._outcomes())
+        return restore(self.state, commit, self._outcomes_of_turn())
 
-    def _outcomes(self) -> dict[int, Record]:
+    def _outcomes_of_turn(self) -> dict[int, Record]:
+        """Return the current turn's model responses and tool results, by sequence."""
         outcomes: dict[int, Record] = {}
         for attempt in self.attempts.values():
             for call in attempt.calls.values():
@@ -588,6 +592,7 @@ class NamedStep:
 
     @property
     def work(self) -> tuple[str | None, str | None]:
+        """The digest of the step's arguments and its function, which identify the step whatever its name is."""
         if self.marker is None:
             return self.args, None
         return self.args, self.marker.function
@@ -610,9 +615,13 @@ class NamedStep:
         return self.marker.child is None and (self.error is None or self.error.outcome == "unknown")
 
     def is_unexecuted(self, *, live: bool = False) -> bool:
-        """Return whether a step with an unknown outcome may start again, because an interceptor was answering it.
+        """Return whether a step with an unknown outcome may start again, because its function has not run.
 
-        The step was interrupted, or is a duplicate whose owner may be resolved by now. `live` if it has just ended.
+        That is so if an interceptor was supplying the outcome, and the step was interrupted. It is also so for the
+        duplicate of an effect key, whose owner may have been resolved since.
+
+        Args:
+            live: True if the step has ended just now, so that its key's owner is still unresolved.
         """
         if self.marker is None or self.marker.source is None:
             return False
@@ -632,9 +641,12 @@ class NamedStep:
 
     @property
     def may_have_started(self) -> bool:
-        if self.final_record is not None or self.error is None:
-            return self.resolution is None or self.final_record is not None
-        return self.error.outcome != "not_started"
+        """False only if an error or a resolution says that the step's effect has not started."""
+        if self.final_record is not None:
+            return True
+        if self.error is not None:
+            return self.error.outcome != "not_started"
+        return self.resolution is None  # a resolution that is not final says `did_not_happen`
 
     def has_other_model(self, model: str) -> bool:
         """Return True if the step's agent has started with another model. After an error, any model may continue."""
@@ -644,7 +656,7 @@ class NamedStep:
 
     @property
     def invokes_adapter(self) -> bool:
-        """True for the step with which version 0.1.0 began an adapter's agent as one part of a workflow or block."""
+        """True for the step that version 0.1.0 recorded when a workflow or block started an adapter's agent."""
         if self.marker is None:
             return False
         role = self.marker.role
@@ -670,11 +682,9 @@ class NamedStep:
     @property
     def start_record(self) -> StepAttempt | StepValue:
         """The record that identifies the step in a rollback: its intent, or its value if it ran as safe."""
-        marker = self.marker
-        value = self.value
-        if marker is not None and (value is None or not (self.error or self.resolution)):
-            return marker
-        start = value or marker
+        # An error or a resolution has closed the intent, so a value beside it comes from a later, safe call.
+        is_rerun_as_safe = self.value is not None and (self.error or self.resolution) is not None
+        start = self.value if is_rerun_as_safe or self.marker is None else self.marker
         assert start is not None, "a started step has an intent or a value"
         return start
 
@@ -688,6 +698,7 @@ class NamedStep:
 
     @property
     def sagas(self) -> list[str]:
+        """The names of all sagas around the step."""
         enclosing = (self.marker and self.marker.within) or []
         return enclosing if self.saga is None else [*enclosing, self.saga]
 
@@ -758,17 +769,17 @@ class Facts:
             case StepAttempt():
                 self.pinned_errors.update(record.after)
                 self.safe_starts.pop(record.name, None)
-                step = self._step(record.name)
+                step = self._step_named(record.name)
                 step.marker = record
                 step.error = None
                 step.resolution = None
             case StepValue():
                 self.safe_starts.pop(record.name, None)
-                step = self._step(record.name)
-                if step.value is None or not step.value.seq or record.replaces:
+                step = self._step_named(record.name)
+                if step.value is None or record.replaces:
                     step.value = record
             case StepError():
-                step = self._step(record.name)
+                step = self._step_named(record.name)
                 step.error = record
                 if record.replaces:
                     step.value = None
@@ -779,7 +790,7 @@ class Facts:
             case StepSkipped():
                 self.skipped[record.identity] = record
             case Resolution():
-                self._resolve(record)
+                self._add_step_resolution(record)
             case Timer():
                 self.timers.setdefault(record.name, record)
             case TimerFired():
@@ -801,12 +812,12 @@ class Facts:
             case StepAbandoned():
                 self.refused_fallbacks[record.fallback] = record.name
             case StepRuling():
-                self._rule(record)
+                self._add_override(record)
             case Observed(matched=str() as name):
                 self.matched[name] = record
-                self._step(name).matched_args = record.args
+                self._step_named(name).matched_args = record.args
             case Observed(escaped=int() as error):
-                self._note_escaped(record, error)
+                self._add_escaped_error(record, error)
             case Observed():
                 self.pinned_errors.update(record.after)
             case InputPlaced() if record.before is not None:
@@ -818,7 +829,7 @@ class Facts:
             case _:
                 pass
 
-    def _resolve(self, record: Resolution) -> None:
+    def _add_step_resolution(self, record: Resolution) -> None:
         for step in self.steps.values():
             if step.marker is None or step.marker.seq != record.of:
                 continue
@@ -829,7 +840,7 @@ class Facts:
                 step.resolution = step.resolution or record
                 self._drop_interruption(step)
 
-    def _note_escaped(self, record: Observed, error: int) -> None:
+    def _add_escaped_error(self, record: Observed, error: int) -> None:
         self.escaped[error] = record.handled_by or []
         self.pinned_errors.discard(error)
         self.pinned_errors.update(record.after)
@@ -845,7 +856,7 @@ class Facts:
             step.interruption = None
 
     def is_superseded(self, marker: StepAttempt) -> bool:
-        """Return whether a step has handled an error that has left the code, and that a new try does not replay."""
+        """Return whether a step only handled an error that later left the code, and that replay no longer raises."""
         errors = (seq for seq, handlers in self.escaped.items() if marker.seq in handlers)
         return any(seq in self.retried or seq not in self.pinned_errors for seq in errors)
 
@@ -901,9 +912,13 @@ class Facts:
         return max(added, default=0)
 
     def excused_before(self, name: str, began: int = 0) -> int:
-        """Return the sequence before which unmatched calls do not hold the calls `name`, because of ``added``; or 0.
+        """Return the sequence of the ``added`` override that is in force for the step `name`, or 0.
 
-        The first execution that starts such a call uses the override up. `began` is the sequence at this one's start.
+        Unmatched calls before that sequence do not hold the step. The first execution that starts the step uses the
+        override up.
+
+        Args:
+            began: the journal's last sequence when the current execution started.
         """
         added = self.added_at(name)
         if not 0 < added < began:
@@ -981,23 +996,23 @@ class Facts:
         """Return whether replay must repeat a timeout of this turn: yes, unless a retry followed and it is unpinned."""
         return record.iteration == iteration and (record.seq > self.tried or record.seq in self.pinned_errors)
 
-    def _rule(self, record: StepRuling) -> None:
+    def _add_override(self, record: StepRuling) -> None:
         self.rulings.append(record)
         if record.ruling == "withdrawn":
             self.placed = tuple(placed for placed in self.placed if placed.request_id != record.name)
         self.pinned_errors.update(record.after)
         if record.ruling == "renamed" and record.was is not None:
-            step = self._step(record.was)
+            step = self._step_named(record.was)
             step.renamed = record.name
             step.matched_args = None
         for name in record.steps:
-            step = self._step(name)
+            step = self._step_named(name)
             error = step.interruption or step.error
             if error is not None:
                 self.retried[error.seq] = record.seq
             step.interruption = None
 
-    def _step(self, name: str) -> NamedStep:
+    def _step_named(self, name: str) -> NamedStep:
         step = self.steps.get(name)
         if step is None:
             step = self.steps[name] = NamedStep()

@@ -56,7 +56,8 @@ def merged_redactions(known: Redactions, new: Redactions) -> Redactions:
     return both
 
 
-_no_numbers = cast("Callable[[], list[int]]", list)  # calling `list[int]` is ten times slower
+_no_numbers = cast("Callable[[], list[int]]", list)
+"""The default factory of a list of numbers. `list[int]` needs no cast, but calling it is ten times slower."""
 
 
 class Part(BaseModel, frozen=True):
@@ -244,6 +245,7 @@ class Envelope(Part, frozen=True):
     def stamped(
         self, *, run: str, step: str, iteration: int, attempt: int, claim: str, n: int, at: str, seq: int = 0
     ) -> Self:
+        """Return a copy of the record with its envelope filled in."""
         envelope = {
             "v": FORMAT_VERSION,
             "kind": self.kind,
@@ -270,6 +272,7 @@ class Envelope(Part, frozen=True):
             # An unpaired surrogate in a prompt, reason or name. In values, the codec has already escaped them.
             data = to_json(escape_surrogates(self.model_dump(exclude_unset=True, by_alias=True)))
         if b"NaN" in data or b"Infinity" in data:
+            # The words may be part of a string, so only the parser can tell.
             try:
                 from_json(data, allow_inf_nan=False)
             except ValueError:
@@ -282,6 +285,7 @@ class Envelope(Part, frozen=True):
         return cls.__pydantic_validator__.validate_json(data, strict=True)
 
     def stored_at(self, seq: int) -> Self:
+        """Set the sequence of a record that was just decoded. This changes the frozen record in place."""
         object.__setattr__(self, "seq", seq)
         return self
 
@@ -415,6 +419,8 @@ class ToolIntent(Envelope, frozen=True):
 
 
 class ToolPartial(Envelope, frozen=True):
+    """A tool call has emitted a chunk of output. `intent` is the sequence of the call's intent."""
+
     kind: Literal["tool.partial"] = "tool.partial"
     intent: int
     output: JsonValue
@@ -491,7 +497,8 @@ class _Named(Envelope, frozen=True):
     Attributes:
         asked: the name that the code used, if it differs. Code may use a name several times.
         branch: the path of the task that made the call. Empty for the main task.
-        fan_outs: starts with the first call in the fan-out of the outermost task of `branch`. Only views read it.
+        fan_outs: its first item names the fan-out of the outermost task in `branch`, after that fan-out's first call.
+            Only views read it.
         source: the interceptor that supplies the outcome instead of the function.
     """
 
@@ -730,6 +737,8 @@ class Question(_Named, frozen=True):
 
 
 class Answer(Envelope, frozen=True):
+    """The question or approval with this `id` has been answered."""
+
     kind: Literal["answer"] = "answer"
     id: str
     value: JsonValue
@@ -908,6 +917,8 @@ class Replaced(Envelope, frozen=True):
 
 
 class Purged(Envelope, frozen=True):
+    """The run's data was deleted. This tombstone is the only record that remains."""
+
     kind: Literal["purged"] = "purged"
 
 
@@ -948,8 +959,8 @@ Record = (
 _MODELS: dict[object, type[Record]] = {model.model_fields["kind"].default: model for model in get_args(Record)}
 
 _PREFIX = f'{{"v":{FORMAT_VERSION},"kind":"'.encode()
-_KIND_AT = len(_PREFIX)
-_MODELS_BY_BYTES = {str(kind).encode(): model for kind, model in _MODELS.items()}
+_KIND_OFFSET = len(_PREFIX)
+_MODELS_BY_ENCODED_KIND = {str(kind).encode(): model for kind, model in _MODELS.items()}
 
 RECORD_KINDS: tuple[str, ...] = tuple(map(str, _MODELS))
 
@@ -990,18 +1001,19 @@ def decode(data: bytes, seq: int) -> Record:
     """
     if data.startswith(_PREFIX):
         # Fast path for the layout that `encode` writes: read the kind without parsing twice.
-        model = _MODELS_BY_BYTES.get(data[_KIND_AT : data.find(b'"', _KIND_AT)])
+        model = _MODELS_BY_ENCODED_KIND.get(data[_KIND_OFFSET : data.find(b'"', _KIND_OFFSET)])
         if model is not None:
             try:
                 record = model.read_back(data).stored_at(seq)
             except ValidationError:
-                return _read(data, seq)
+                return _decode_or_explain(data, seq)
             if record.model_fields_set >= _ENVELOPE:
                 return record
-    return _read(data, seq)
+    return _decode_or_explain(data, seq)
 
 
-def _read(data: bytes, seq: int) -> Record:
+def _decode_or_explain(data: bytes, seq: int) -> Record:
+    """Decode a record whose fields are in any order, or raise an error that says what is wrong with it."""
     try:
         parsed: object = from_json(data, allow_inf_nan=False)
     except ValueError as error:

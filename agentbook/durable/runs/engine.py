@@ -37,7 +37,7 @@ from agentbook.durable.runs.consumer import SERVER_ERRORS, Consumer, ConsumerSou
 from agentbook.durable.runs.dispatching import ensure
 from agentbook.durable.runs.events import StepEvent, event_of
 from agentbook.durable.runs.events import decode as decode_event
-from agentbook.durable.runs.inputs import EARLY, StoredInput, is_over, settle_late, waking_input
+from agentbook.durable.runs.inputs import EARLY, StoredInput, is_read_or_withdrawn, settle_late, waking_input
 from agentbook.durable.runs.periodic_repair import PeriodicRepair
 from agentbook.durable.runs.retention import Ages
 from agentbook.durable.runs.snapshots import RunSnapshot
@@ -326,7 +326,7 @@ class Engine:
                     return
                 case Accepted(snapshot):
                     # Check after the run is seen to be waiting, so that no turn can read the input after the check.
-                    if isinstance(trigger, Arrival) and await is_over(self._connection, trigger):
+                    if isinstance(trigger, Arrival) and await is_read_or_withdrawn(self._connection, trigger):
                         self.counts["dropped.input_over"] += 1
                         return
                     # The save precedes the effects. If it loses to another engine or to a cancellation, nothing has

@@ -91,7 +91,7 @@ _REPLICA_DELAYS = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 4.0, 4.0)
 _POLL_SECONDS = 1.0
 """Polling interval for an input's state, in case a notification is lost."""
 
-_STORED_SECONDS = 0.02
+_STORE_DELAY = 0.02
 """Delay after a notification, which can arrive just before the state is stored."""
 
 _MESSAGE_OR_ANSWER = re.compile(rb'"(input\.placed|answered|complete)"')
@@ -208,10 +208,10 @@ async def submit(
         ValueNotJournalable: the content cannot be serialized.
         OperationRejected: (``inputs_full``) the run has reached `max_queued_inputs`.
     """
-    _check(request_id, mode, by)
+    _check_submission(request_id, mode, by)
     encoded = codec.encode(content, "content")
     value = redactor.value(encoded)
-    snapshot, step = await place_of(connection, run, step)
+    snapshot, step = await run_and_step(connection, run, step)
     existing = await get(connection, run, step, request_id)
     if existing is not None:
         return existing, False
@@ -243,7 +243,7 @@ async def submit(
     if redacted:
         announce(run, await storage.note_redactions(connection, root_of(run), redacted), redacted)
     # The run may have ended in the meantime, and the engine may have settled its inputs without seeing this one.
-    latest, _ = await place_of(connection, run, step)
+    latest, _ = await run_and_step(connection, run, step)
     if latest.ended:
         stored = await settle_one(connection, stored)
     return stored, True
@@ -278,11 +278,12 @@ async def why_dropped(
 
 async def get(connection: Connection, run: str, step: str, request_id: str) -> StoredInput | None:
     stored = await connection.last(INPUTS, _subject(connection, run, step, request_id))
-    return None if stored is None else _read(stored)
+    return None if stored is None else _decode(stored)
 
 
 async def find(connection: Connection, run: str, step: str | None, request_id: str) -> StoredInput | None:
-    _, step = await place_of(connection, run, step)
+    """Like `get`, for a run id and a `step` that a client has sent. Raises as `run_and_step` does."""
+    _, step = await run_and_step(connection, run, step)
     return await get(connection, run, step, request_id)
 
 
@@ -314,7 +315,7 @@ async def _latest_states(connection: Connection, run: str, subject: str, newest:
     if known < newest:
         # A killed server may not have deleted an input's earlier state, so only the last one counts.
         async for stored in connection.read(INPUTS, subject, start=known + 1):
-            latest[stored.subject] = _read(stored)
+            latest[stored.subject] = _decode(stored)
     oldest = min((item.seq for item in latest.values()), default=newest)
     # A purge removes all inputs, and the oldest one expires first.
     if known > newest or (oldest <= known and await connection.at(INPUTS, oldest) is None):
@@ -347,7 +348,7 @@ async def received(connection: Connection, run: str, step: str) -> dict[str, Jso
 
 
 async def messages_and_answers(connection: Connection, run: str, step: str) -> Sequence[Record]:
-    """Return the records of the inputs that a run has read and of its answers, and perhaps some others."""
+    """Return the records of a run's placed inputs and final answers. The filter is textual, so others may match."""
     return await look_at_journal(connection, run, step, _MESSAGE_OR_ANSWER)
 
 
@@ -364,7 +365,7 @@ async def withdraw(connection: Connection, run: str, step: str | None, request_i
     """
     if request_id.startswith(ANSWER):
         raise ConfigError(f"Cannot withdraw {request_id!r} from run {run}: the answer to a question is final.")
-    snapshot, step = await place_of(connection, run, step)
+    snapshot, step = await run_and_step(connection, run, step)
     while True:
         current = await get(connection, run, step, request_id)
         if current is None:
@@ -428,15 +429,14 @@ async def content_of(connection: Connection, stored: StoredInput) -> JsonValue:
     return await unspilled(connection, stored.run, stored.content)
 
 
-def _check(request_id: str, mode: str, by: object) -> None:
+def _check_submission(request_id: str, mode: str, by: object) -> None:
     if mode not in get_args(Mode):
         raise ConfigError(f"Invalid mode {mode!r}: expected 'steer' or 'follow_up'.")
     longest = LONGEST_ID if mode in MODES else LONGEST_ANSWER_ID
     _check_text("request_id", "request id", request_id, longest)
-    prefix = request_id[: request_id.find(":") + 1]
-    if mode in MODES and prefix in (ANSWER, f"{EARLY}:"):
-        # An input with this prefix would be read as the answer to a question.
-        raise ConfigError(f"Invalid request id {request_id!r:.80}: the prefix {prefix!r} is reserved for answers.")
+    for prefix in (ANSWER, f"{EARLY}:"):
+        if mode in MODES and request_id.startswith(prefix):  # it would be read as the answer to a question
+            raise ConfigError(f"Invalid request id {request_id!r:.80}: the prefix {prefix!r} is reserved for answers.")
     if by is not None:
         _check_text("by", "sender name", by)
 
@@ -450,8 +450,8 @@ def _check_text(field: str, label: str, value: object, longest: int = LONGEST_ID
         raise ValueNotJournalable(field, "it contains an unpaired surrogate") from None
 
 
-async def place_of(connection: Connection, run: str, step: str | None) -> tuple[RunSnapshot, str]:
-    """Return a run and its ``{step}`` subject token, which must equal `step` if given. Raises as `submit` does."""
+async def run_and_step(connection: Connection, run: str, step: str | None) -> tuple[RunSnapshot, str]:
+    """Return a run and its ``{step}`` subject token, which must equal `step` if given. Raises `NotFound`."""
     try:
         # Validate the id because it becomes part of a subject, where a wildcard would match other runs.
         current = await storage.load(connection, check_any_run_id(run))
@@ -486,7 +486,7 @@ def _subject(connection: Connection, run: str, step: str, request_id: str) -> st
     return connection.names.input(run, step, request_id)
 
 
-def _read(stored: Stored) -> StoredInput:
+def _decode(stored: Stored) -> StoredInput:
     return StoredInput.decode(stored.data, stored.seq)
 
 
@@ -519,12 +519,12 @@ class Placement:
         self._connection = connection
         self._writer = writer
         self._lock = asyncio.Lock()
-        self._finished = False
+        self._has_read_queue = False
 
     @property
     def placed(self) -> list[str]:
         """The ids of the inputs added to the conversation by any attempt of this turn. The commit lists them."""
-        return [record.request_id for record in self._records()]
+        return [record.request_id for record in self._placed_records()]
 
     async def place(
         self, mode: str, position: int, *more: str, first: Collection[str] = (), others: bool = True
@@ -548,9 +548,9 @@ class Placement:
             await self._writer.decide_pending()
             queue: list[StoredInput] = []
             if at_live_edge(fold, attempt, position):
-                queue = await self._finish_recorded()
-            elif not self._finished:
-                await self._finish_recorded()
+                queue = await self._unrecorded_inputs()
+            elif not self._has_read_queue:
+                await self._unrecorded_inputs()  # a replay places nothing new, but must mark the recorded inputs
             queue = [item for item in queue if others or item.request_id in first]
             queue.sort(key=lambda item: item.request_id not in first)
             found: list[InputPlaced] = []
@@ -558,7 +558,7 @@ class Placement:
                 known = recorded(fold, attempt, wanted, position)
                 found += [record for record in known if record.request_id not in self.delivered]
                 if not any(map(_needs_own_answer, found)):
-                    found += await self._new(queue, wanted, position)
+                    found += await self._place_queued(queue, wanted, position)
             self.delivered += [record.request_id for record in found]
         return found
 
@@ -566,8 +566,8 @@ class Placement:
         """Record the queued inputs of `mode` for the step `name`, which then reads them from `Facts.placed`."""
         async with self._lock:
             await self._writer.decide_pending()
-            queue = await self._finish_recorded()
-            await self._new(queue, mode, position, name)
+            queue = await self._unrecorded_inputs()
+            await self._place_queued(queue, mode, position, name)
 
     def undelivered(self) -> list[InputPlaced]:
         """Return inputs that earlier attempts recorded but this attempt has not received, and mark them delivered."""
@@ -576,7 +576,7 @@ class Placement:
         self.delivered += [record.request_id for record in before]
         return before
 
-    async def _new(
+    async def _place_queued(
         self, queue: list[StoredInput], mode: str, position: int, before: str | None = None
     ) -> list[InputPlaced]:
         new: list[InputPlaced] = []
@@ -585,7 +585,7 @@ class Placement:
                 continue
             if self._only is not None and current.request_id not in self._only:
                 continue
-            placed = await self._place(current, position, before)
+            placed = await self._reserve_and_record(current, position, before)
             if placed is None:
                 continue
             new.append(placed)
@@ -593,21 +593,21 @@ class Placement:
                 break
         return new
 
-    async def _finish_recorded(self) -> list[StoredInput]:
-        """Mark inputs that the journal has as ``placed``, in case a crash prevented that. Return the unread rest."""
+    async def _unrecorded_inputs(self) -> list[StoredInput]:
+        """Return the unread inputs that have no record. Mark the others ``placed``, which a crash has prevented."""
         place = self._writer.place
-        records = {record.request_id: record for record in self._records()}
+        records = {record.request_id: record for record in self._placed_records()}
         unrecorded: list[StoredInput] = []
         for current in await unread(self._connection, place.run, place.step):
             record = records.get(current.request_id)
             if record is None:
                 unrecorded.append(current)
             else:
-                await self._finish(current, record)
-        self._finished = True
+                await self._mark_placed(current, record)
+        self._has_read_queue = True
         return unrecorded
 
-    async def _place(self, current: StoredInput, position: int, before: str | None) -> InputPlaced | None:
+    async def _reserve_and_record(self, current: StoredInput, position: int, before: str | None) -> InputPlaced | None:
         """Reserve and record one input. Return None if it was withdrawn first.
 
         Reservation and withdrawal both leave `queued` by compare-and-swap, so only one succeeds.
@@ -632,14 +632,14 @@ class Placement:
             placed = placed.model_copy(update={"before": before})
         record = await self._writer.append(placed, what=f"input {current.request_id}")
         failpoint("after_input_placed", record.iteration, record.request_id)
-        await self._finish(current, record)
+        await self._mark_placed(current, record)
         return record
 
-    async def _finish(self, current: StoredInput, record: InputPlaced) -> None:
+    async def _mark_placed(self, current: StoredInput, record: InputPlaced) -> None:
         if current.unread:
             await move(self._connection, current, state="placed", iteration=record.iteration, position=record.position)
 
-    def _records(self) -> list[InputPlaced]:
+    def _placed_records(self) -> list[InputPlaced]:
         records: list[InputPlaced] = []
         for _, attempt in sorted(self._writer.fold.attempts.items()):
             records += attempt.placed
@@ -647,11 +647,15 @@ class Placement:
 
 
 def _needs_own_answer(record: InputPlaced) -> bool:
-    """Return whether later follow-ups wait. Run All queues many, and must converse as if the cells ran one by one."""
+    """Return whether an input is a cell's follow-up, which is answered before the next one is placed.
+
+    Run All queues many follow-ups at once, and the conversation must be the same as if the cells had run one by one.
+    """
     return record.mode == "follow_up" and record.request_id.startswith(CELL_REQUEST)
 
 
 def placed_earlier(fold: Fold, attempt: int) -> list[InputPlaced]:
+    """Return the inputs that the current turn's attempts before `attempt` have placed at a position."""
     records: list[InputPlaced] = []
     for number, past in sorted(fold.attempts.items()):
         if number < attempt:
@@ -677,6 +681,7 @@ def at_live_edge(fold: Fold, attempt: int, position: int) -> bool:
 
 
 async def settle_committed(connection: Connection, run: RunSnapshot) -> None:
+    """Mark the inputs that the run's last commit lists as ``done``."""
     for request_id in run.step.placed:
         while True:
             current = await get(connection, run.run, run.step_name, request_id)
@@ -688,6 +693,7 @@ async def settle_committed(connection: Connection, run: RunSnapshot) -> None:
 
 
 async def settle_ended(connection: Connection, run: RunSnapshot) -> None:
+    """Give every input of an ended run its terminal state."""
     if await connection.last(INPUTS, connection.names.subject("input", run.run, ">"), rare=True) is None:
         return
     await settle_committed(connection, run)
@@ -696,6 +702,7 @@ async def settle_ended(connection: Connection, run: RunSnapshot) -> None:
 
 
 async def settle_late(connection: Connection, arrival: Arrival) -> None:
+    """Settle an input that has arrived after its run ended."""
     current = await get(connection, arrival.run, arrival.step, arrival.request_id)
     if current is not None and current.unread:
         await settle_one(connection, current)
@@ -707,6 +714,7 @@ async def queued(connection: Connection, run: str, step: str, modes: Collection[
 
 
 async def waking_input(connection: Connection, run: RunSnapshot) -> Arrival | None:
+    """Return the oldest unread input that ends the run's wait, or None."""
     step = run.step
     name = run.step_name
     if step.status != "waiting" or step.wait is None or not (step.wait.modes or step.wait.questions):
@@ -733,7 +741,7 @@ async def effective_snapshot(connection: Connection, run: RunSnapshot) -> RunSna
     return run.shown
 
 
-async def is_over(connection: Connection, arrival: Arrival) -> bool:
+async def is_read_or_withdrawn(connection: Connection, arrival: Arrival) -> bool:
     """Return whether an input has been read or withdrawn, so that it must not wake the run."""
     current = await get(connection, arrival.run, arrival.step, arrival.request_id)
     return current is not None and not current.unread
@@ -765,7 +773,7 @@ async def wait_for_change(noticed: asyncio.Event) -> None:
     # Each state change also publishes a core NATS message, which serves only as a signal to read the input.
     await nap(noticed, _POLL_SECONDS)
     if noticed.is_set():
-        await asyncio.sleep(_STORED_SECONDS)
+        await asyncio.sleep(_STORE_DELAY)
         noticed.clear()
 
 
