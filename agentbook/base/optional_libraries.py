@@ -1,4 +1,4 @@
-"""Uses optional libraries only if the program has imported them already.
+"""Uses optional libraries only if the program has imported them already, or asks for a DataFrame.
 
 Importing IPython, pandas or an agent library is slow, and fails if it is not installed. It is also unnecessary: until
 the program has imported a library, there is no shell and no value of its classes.
@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import re
 import sys
+from importlib import import_module
 from typing import Any
+
+from agentbook.base.errors import MissingExtra
 
 _CELL_PREFIX = re.compile(r"^_cell_[A-Za-z0-9-]+(?=_)")
 
@@ -16,6 +19,14 @@ _CELL_PREFIX = re.compile(r"^_cell_[A-Za-z0-9-]+(?=_)")
 def loaded_class(module: str, name: str) -> type[Any] | tuple[()]:
     """Return a class for `isinstance` or `issubclass`. If its module is not imported, the result matches nothing."""
     return getattr(sys.modules.get(module), name, ())
+
+
+def require_pandas(feature: str) -> None:
+    """Import pandas for a feature that the user has called, or raise `MissingExtra`."""
+    try:
+        import_module("pandas")
+    except ImportError:
+        raise MissingExtra(feature, "notebook") from None
 
 
 def as_written(name: str) -> str:

@@ -12,7 +12,8 @@ from numbers import Integral
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from agentbook import views
-from agentbook.base.errors import AgentbookError, MissingExtra, UsageError
+from agentbook.base.errors import AgentbookError, UsageError
+from agentbook.base.optional_libraries import require_pandas
 from agentbook.book.reading.live_display import LiveDisplay, live_widget
 from agentbook.book.reading.outcome import RunFigures, RunInfo, figures_of, info_now, summary
 from agentbook.book.reading.progress import reading_progress, reporting
@@ -104,10 +105,9 @@ class RunList(list[RunInfo]):
         Example:
             >>> tokens_by_agent = book.runs(limit=None).to_frame().groupby("agent")["tokens"].sum()
         """
-        try:
-            import pandas as pd
-        except ImportError:
-            raise MissingExtra("runs.to_frame()", "notebook") from None
+        require_pandas("runs.to_frame()")
+        import pandas as pd
+
         self._warn_if_truncated()
         figures = _figures(self._open_book(), [info.id for info in self], values=True)
         rows = [asdict(info) | found._asdict() for info, found in zip(self, figures, strict=True)]

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, overload
 
 from agentbook.base.errors import UsageError
+from agentbook.base.optional_libraries import require_pandas
 from agentbook.history.calls import Call
 from agentbook.views import call_rows, html, words
 from agentbook.views.timeline import html as timeline_html
@@ -89,7 +90,7 @@ class CallList(Sequence[Call]):
         Raises:
             MissingExtra: pandas is not installed.
         """
-        call_rows.require_pandas("calls.to_frame()")
+        require_pandas("calls.to_frame()")
         rows = [call_rows.row_of(call, values=True) for call in self]
         table = call_rows.frame_of(rows, call_rows.columns(values=True))
         return table.set_index("position", drop=False).rename_axis(None)

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from importlib import import_module
 from typing import TYPE_CHECKING
 
-from agentbook.base.errors import MissingExtra
 from agentbook.history.calls import Call, usage_of
 
 if TYPE_CHECKING:
@@ -95,13 +93,6 @@ def tool_of(call: Call) -> str | None:
     if call.within is not None:
         name = call.own_position.removeprefix(f"{call.within.own_position}/")
     return _REPEAT.sub("", name)
-
-
-def require_pandas(feature: str) -> None:
-    try:
-        import_module("pandas")
-    except ImportError:
-        raise MissingExtra(feature, "notebook") from None
 
 
 def frame_of(rows: Iterable[Row], names: Sequence[str]) -> pd.DataFrame:

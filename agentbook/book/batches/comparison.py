@@ -3,13 +3,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
-from agentbook.base.errors import MissingExtra, UsageError
+from agentbook.base.errors import UsageError
 from agentbook.base.ids import row_of, try_number
+from agentbook.base.optional_libraries import loaded_class, require_pandas
 from agentbook.book.batches.batch import BatchRow, Results, digest_of, scores_of
 from agentbook.book.batches.card import BatchCard
 from agentbook.book.batches.rows import EXPORTS_ORIGINALS
@@ -50,10 +50,9 @@ class BatchComparison:
         Raises:
             MissingExtra: pandas is not installed.
         """
-        try:
-            import pandas as pd
-        except ImportError:
-            raise MissingExtra("comparison.to_frame()", "notebook") from None
+        require_pandas("comparison.to_frame()")
+        import pandas as pd
+
         labels = []
         records = []
         for label, row in zip(self._labels, self._results.rows, strict=True):
@@ -82,12 +81,10 @@ def _record(row: BatchRow, before: BatchRow) -> dict[str, object]:
 
 def kind_of(value: object) -> str | None:
     """Return ``table`` or ``report`` for what may be the result of a batch, without importing its library."""
-    for kind, module, name in (
-        ("table", "pandas", "DataFrame"),
-        ("report", "pydantic_evals.reporting", "EvaluationReport"),
-    ):
-        if isinstance(value, getattr(sys.modules.get(module), name, ())):
-            return kind
+    if isinstance(value, loaded_class("pandas", "DataFrame")):
+        return "table"
+    if isinstance(value, loaded_class("pydantic_evals.reporting", "EvaluationReport")):
+        return "report"
     return None
 
 

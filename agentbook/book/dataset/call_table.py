@@ -15,6 +15,7 @@ from pydantic_core import to_json
 from agentbook.base import system
 from agentbook.base.errors import JournalError, UsageError
 from agentbook.base.ids import root_of
+from agentbook.base.optional_libraries import require_pandas
 from agentbook.base.times import When
 from agentbook.book.dataset.journal_scan import JournalScan, JournalTree
 from agentbook.book.reading.progress import reading_progress
@@ -131,7 +132,7 @@ class CallTable:
 
     def to_frame(self) -> pd.DataFrame:
         """Return all rows, with the oldest run first."""
-        call_rows.require_pandas("book.calls()")
+        require_pandas("book.calls()")
         with system.collecting_garbage_rarely():
             rows = dict(self.rows_by_run())
             ordered = sorted(rows, key=lambda run: (self._roots[run].created, run))

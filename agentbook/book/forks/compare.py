@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast, overload
 from pydantic import JsonValue
 
 from agentbook.base import codec
-from agentbook.base.errors import MissingExtra, UsageError
+from agentbook.base.errors import UsageError
 from agentbook.base.ids import root_of, try_id, try_number
+from agentbook.base.optional_libraries import require_pandas
 from agentbook.book.batches.comparison import BatchComparison, compare_batches, kind_of
 from agentbook.book.reading.export import LoadedRun
 from agentbook.book.run import Run, as_loaded
@@ -139,10 +140,9 @@ class Comparison:
         Raises:
             MissingExtra: pandas is not installed.
         """
-        try:
-            import pandas as pd
-        except ImportError:
-            raise MissingExtra("comparison.to_frame()", "notebook") from None
+        require_pandas("comparison.to_frame()")
+        import pandas as pd
+
         summaries = [None, *(view.full_summary for view in self._views)]
         rows = [
             (run.id, run.status, run.output, run.count, run.tokens, run.cost, run.seconds, point, summary)

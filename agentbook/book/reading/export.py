@@ -17,9 +17,10 @@ from pydantic_core import from_json, to_json
 
 from agentbook import views
 from agentbook.base import codec
-from agentbook.base.errors import ConfigError, JournalError, MissingExtra, RunNotFound
+from agentbook.base.errors import ConfigError, JournalError, RunNotFound
 from agentbook.base.file_writing import FileKind
 from agentbook.base.ids import FORMAT_VERSION, check_any_run_id, other_format, this_version
+from agentbook.base.optional_libraries import require_pandas
 from agentbook.base.state.values import Objects, StoredValue, Values, parts_of
 from agentbook.book.reading.live_display import LiveDisplay
 from agentbook.book.reading.outcome import RunInfo, info_of
@@ -507,10 +508,9 @@ def _lines(path: Path) -> Iterator[tuple[int, Json]]:
 
 
 def frame(timelines: Sequence[Timeline]) -> pd.DataFrame:
-    try:
-        import pandas as pd
-    except ImportError:
-        raise MissingExtra("run.frame()", "notebook") from None
+    require_pandas("run.frame()")
+    import pandas as pd
+
     rows = [row for timeline in timelines for row in _rows(timeline)]
     table = pd.DataFrame(rows, columns=list(COLUMNS)).set_index("seq")
     table["at"] = pd.to_datetime(table["at"], utc=True)
