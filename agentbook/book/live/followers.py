@@ -13,12 +13,13 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 
 from pydantic import JsonValue
 
+from agentbook.base.concurrency import nap
 from agentbook.base.errors import AgentbookError, JournalError
 from agentbook.book import Book
 from agentbook.book.live.run_state import POLL_SECONDS, HolderProbe, Idleness, SnapshotCache
@@ -207,9 +208,7 @@ class LiveRun:
     async def _throttle(self) -> None:
         """Wait for a change or the next poll, and then until the next refresh is allowed."""
         not_before = self._refresh_started + max(_BATCH_SECONDS, _REFRESH_SHARE * min(self._refresh_seconds))
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self._poll_interval()):
-                await self._changed.wait()
+        await nap(self._changed, self._poll_interval())
         await asyncio.sleep(not_before - time.monotonic())
 
     def _poll_interval(self) -> float:

@@ -17,7 +17,6 @@ from agentbook.book import Book
 from agentbook.book.live.book_follower import LiveRuns
 from agentbook.book.live.followers import CHAT_CHANGED, LiveChat, LiveRun, LiveTimeline
 from agentbook.book.live.graph_presenter import GraphPresenter
-from agentbook.book.live.timeline_presenter import TimelinePresenter
 from agentbook.history.calls import Call
 from agentbook.reuse.try_ledger import code_of
 from agentbook.views import dashboard
@@ -27,6 +26,7 @@ from agentbook.views.chat.call_panel import Panel
 from agentbook.views.chat.exchanges import exchange_of, inactive_state
 from agentbook.views.dashboard import Dashboard, RunQuery
 from agentbook.views.messages import Message, to_json
+from agentbook.views.timeline.slider import Past, TableRequest, present
 
 LINES = 25
 _MORE = 100
@@ -174,6 +174,32 @@ class CardPresenter:
                 self._send({**change, "frame": to_json(self._frame())})
             else:
                 self._send(change)
+
+
+class TimelinePresenter:
+    """The server side of the card's timeline tab (`timeline.js`). `views/timeline/slider.py` describes its messages.
+
+    It answers requests for a table, and after a snapshot sends the newest page whenever the run changes.
+    Each view keeps the position of its own slider, because several views can share a presenter.
+    """
+
+    def __init__(self, send: Send, live: LiveTimeline) -> None:
+        self._send = send
+        self._live = live
+
+    async def answer(self, message: Mapping[str, object]) -> None:
+        request = TableRequest.model_validate(message)
+        await self._live.ready()
+        if message.get("type") == "snapshot":
+            self._live.listen(id(self), lambda _: self._send(present(self._live.timeline)))
+        if request.record is None:
+            table = present(self._live.timeline, request.page)
+        else:
+            table = await asyncio.to_thread(Past(self._live.timeline).at, request.record, request.page)
+        self._send({**table, "id": request.id})
+
+    def close(self) -> None:
+        self._live.forget(id(self))
 
 
 class DashboardPresenter:
