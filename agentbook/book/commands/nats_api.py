@@ -63,7 +63,7 @@ from agentbook.book.runtime.core import Core
 from agentbook.durable.runs import inputs
 from agentbook.durable.runs.consumer import SERVER_ERRORS
 from agentbook.durable.runs.inputs import StoredInput
-from agentbook.jetstream.client.messages import Message
+from agentbook.jetstream.client.messages import Message, header_text
 from agentbook.jetstream.client.transport import Subscription
 
 log = logging.getLogger(__name__)
@@ -241,5 +241,4 @@ def _code(error: Exception) -> int:
 
 
 def _error(code: int, text: str) -> dict[str, str]:
-    line = " ".join(text.split()).encode("ascii", "backslashreplace").decode()
-    return {"Nats-Service-Error": line[:500], "Nats-Service-Error-Code": str(code)}
+    return {"Nats-Service-Error": header_text(text), "Nats-Service-Error-Code": str(code)}

@@ -46,6 +46,7 @@ from agentbook.durable.runs.timers import arm_all, cancel_wait, now_of, waker_of
 from agentbook.durable.runs.transitions import Accepted, Again, Dropped, advance
 from agentbook.durable.runs.wake_conditions import Arrival, Wake, later, timer_is_due
 from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.messages import header_text
 from agentbook.jetstream.client.reading import Delivery
 from agentbook.jetstream.client.streams import HISTORY, INPUTS, TIMERS
 
@@ -402,17 +403,13 @@ class Engine:
             # Events and timers have separate sequences, so the id includes the subject.
             msg_id=f"dead.{delivery.subject}.{delivery.seq}",
             headers={
-                "Agentbook-Error": _one_line(reason),
+                "Agentbook-Error": header_text(reason),
                 "Agentbook-Subject": delivery.subject,
                 "Agentbook-Sequence": str(delivery.seq),
             },
         )
         self.counts["dead"] += 1
         await delivery.ack()
-
-
-def _one_line(text: str) -> str:
-    return " ".join(text.split()).encode("ascii", "backslashreplace").decode()[:500]
 
 
 def _unwrap(error: Exception) -> Exception:

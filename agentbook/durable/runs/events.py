@@ -119,24 +119,16 @@ def decode(data: bytes) -> StepEvent | RunEvent:
 
 def event_of(record: Commit | Pause | Resolution) -> StepEvent:
     """Build the engine's event for a commit, a pause, or the resolution that unblocks a halted run."""
-    if isinstance(record, Resolution):
-        return StepEvent(
-            type="step.resolved",
-            run=record.run,
-            step=record.step,
-            iteration=record.iteration,
-            attempt=record.attempt,
-            journal_seq=record.seq,
-        )
-    common = {
+    common: dict[str, object] = {
         "run": record.run,
         "step": record.step,
         "iteration": record.iteration,
         "attempt": record.attempt,
         "journal_seq": record.seq,
-        "head": record.head,
-        "wait": record.wait,
     }
+    if isinstance(record, Resolution):
+        return StepEvent.model_validate({**common, "type": "step.resolved"})
+    common |= {"head": record.head, "wait": record.wait}
     if isinstance(record, Pause):
         return StepEvent.model_validate(
             {**common, "type": "step.paused", "reason": record.reason, "cause": record.cause}

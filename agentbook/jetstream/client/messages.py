@@ -37,6 +37,11 @@ def encode_headers(headers: Mapping[str, str], status: str = "") -> bytes:
     return "\r\n".join([status_line, *lines, "\r\n"]).encode()
 
 
+def header_text(text: str) -> str:
+    """Return the start of a text as one line of ASCII, which any client can read from a header."""
+    return " ".join(text.split()).encode("ascii", "backslashreplace").decode()[:500]
+
+
 def decode_headers(block: bytes) -> dict[str, str]:
     headers: dict[str, str] = {}
     first, *lines = block.decode("utf-8", "replace").split("\r\n")
