@@ -363,7 +363,7 @@ async def send(
 async def withdraw(core: Core, run: str, request_id: str, step: str | None = None) -> Result[StoredInput]:
     """Withdraw an input. The result is `ok` if the input was not read, and never will be."""
     found = await inputs.withdraw(core.connection, run, step, request_id, by=current_user())
-    if found.state in ("withdrawn", "unanswered") and found.iteration is None:
+    if found.is_void and found.iteration is None:
         return Result(found, f"input {request_id} is withdrawn and will not be read")
     state = input_status(found)
     return Result(found, f"too late to withdraw input {request_id}: {state}", ok=False)

@@ -890,6 +890,10 @@ class Facts:
             facts.add(record)
         return facts
 
+    def is_open(self, question: str) -> bool:
+        """Return whether a recorded question has neither been answered nor timed out."""
+        return question not in self.answers and question not in self.closed
+
     def open_children(self) -> list[str]:
         return [step.open_child for step in self.steps.values() if step.open_child is not None]
 

@@ -1038,10 +1038,10 @@ def from_fields(fields: dict[str, object], seq: int) -> Record:
     try:
         return _MODELS[fields["kind"]].model_validate({**fields, "seq": seq}, strict=True)
     except ValidationError as error:
-        raise JournalError(f"Record {seq} ({fields.get('kind')}) is malformed: {_faults(error)}") from None
+        raise JournalError(f"Record {seq} ({fields.get('kind')}) is malformed: {describe_faults(error)}") from None
 
 
-def _faults(error: ValidationError) -> str:
+def describe_faults(error: ValidationError) -> str:
     faults: list[str] = []
     for fault in error.errors(include_url=False, include_context=False, include_input=False):
         location = ".".join(map(str, fault["loc"]))

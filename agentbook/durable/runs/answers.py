@@ -31,7 +31,7 @@ from agentbook.durable.runs.dispatching import halts_of
 from agentbook.durable.runs.drivers import asked_by
 from agentbook.durable.runs.events import event_of
 from agentbook.durable.runs.inputs import StoredInput
-from agentbook.durable.runs.pending import facts_asking, questions_of
+from agentbook.durable.runs.pending import questions_of
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
 
@@ -69,8 +69,7 @@ async def answer(
     """
     # A sub-agent's questions are answered through the root run, because only the root waits and is woken.
     run = root_of(run)
-    current = await storage.require(connection, run)
-    snapshot = current.snapshot
+    snapshot = (await storage.require(connection, run)).snapshot
     question = await _find_question_id(connection, snapshot, subject_of(question, run))
     identity = f"{inputs.ANSWER}{question}"
     amendment = None
@@ -78,7 +77,7 @@ async def answer(
         amendment = value
         value = {amendment.field: amendment.content}
     existing = await inputs.get(connection, run, snapshot.step_name, identity)
-    if existing is not None and existing.state not in ("withdrawn", "unanswered"):
+    if existing is not None and not existing.is_void:
         return await _first_answer(connection, question, existing, value, redactor)
     if snapshot.ended:
         raise RunEnded(f"Cannot answer: run {run} is already {snapshot.status}.")
@@ -107,7 +106,7 @@ async def answer(
 
 async def _covered_by(connection: Connection, run: RunSnapshot, question: str) -> list[str]:
     """Return the other open approvals that a permission would have replaced, had it been given before them."""
-    questions = (await facts_asking(connection, run, question)).questions
+    questions = (await storage.facts_asking(connection, run, question)).questions
     tool = questions[question].code_tool
     others = [questions[id_] for id_ in await questions_of(connection, run) if id_ in questions and id_ != question]
     return [other.id for other in others if other.code_tool == tool and not other.held]
@@ -183,9 +182,9 @@ async def _find_question_id(connection: Connection, run: RunSnapshot, asked: str
         return asked
     if key_of_approval(asked) is not None:
         return await _find_approval_id(connection, run, asked)
-    facts = await facts_asking(connection, run, asked)
+    facts = await storage.facts_asking(connection, run, asked)
     for later in reversed(facts.questions.values()):
-        if later.asked != asked or later.id in facts.answers or later.id in facts.closed:
+        if later.asked != asked or not facts.is_open(later.id):
             continue
         instead = f"The open question is {later.id!r}: {later.prompt} {how_to_answer(run.run, later.id)}"
         if asked in facts.closed:
@@ -202,7 +201,7 @@ async def _find_approval_id(connection: Connection, run: RunSnapshot, asked: str
     named: list[str] = []
     for candidate in await questions_of(connection, run):
         key = key_of_approval(candidate) or ""
-        if key == call and candidate != asked and asked in (await facts_asking(connection, run, asked)).answers:
+        if key == call and candidate != asked and asked in (await storage.facts_asking(connection, run, asked)).answers:
             # A client may be repeating its answer after the very crash that interrupted the call.
             raise UsageError(
                 f"Call {call} was approved, then interrupted, and now asks whether it may run again. "
@@ -223,7 +222,7 @@ async def _check_answer(
     amendment: Amendment | None,
     redactor: Redactor,
 ) -> None:
-    facts = await facts_asking(connection, run, question)
+    facts = await storage.facts_asking(connection, run, question)
     first = facts.answers.get(question)
     if first is not None:
         _check_same(run.run, question, SubmittedAnswer(first.value, first.by), value, redactor)
@@ -341,8 +340,7 @@ async def resolve(
     subject = subject_of(subject, run)
     if root_of(run_of(subject)) == root_of(run):
         run = check_any_run_id(run_of(subject))
-    current = await storage.require(connection, run)
-    snapshot = current.snapshot
+    snapshot = (await storage.require(connection, run)).snapshot
     if snapshot.status == "purged":
         raise RunEnded(f"Run {run} was purged.")
     name = snapshot.step_name
@@ -387,8 +385,7 @@ async def resume_resolved(connection: Connection, run: RunSnapshot, last: Resolu
 
 async def rule(connection: Connection, run: str, ruling: StepRuling, *, redactor: Redactor) -> None:
     """Record the user's override for a changed step, and resume the halted run. Raises as `resolutions.rule` does."""
-    current = await storage.require(connection, run)
-    snapshot = current.snapshot
+    snapshot = (await storage.require(connection, run)).snapshot
     if snapshot.status != "halted":
         raise OperationRejected(f"Cannot override a step: run {run} is {snapshot.status}, not halted.", "not_halted")
     if ruling.name.startswith(f"{root_of(run)}~"):  # a step inside a sub-agent's tool is named after that call's key
@@ -417,16 +414,14 @@ class AnswersFromInputs:
 
     def __init__(self, connection: Connection, run: str, step: str) -> None:
         self._connection = connection
-        root, _, below = run.partition("~")
-        self._run = root
-        self._step = below.partition("~")[0] or step
+        self._run, self._step = inputs.place_of_answers(run, step)
 
     async def __call__(self, question: str) -> SubmittedAnswer | None:
         return await self.so_far(question)
 
     async def so_far(self, question: str) -> SubmittedAnswer | None:
         stored = await inputs.get(self._connection, self._run, self._step, f"answer:{question}")
-        if stored is None or stored.state in ("withdrawn", "unanswered", "closed"):
+        if stored is None or stored.is_void or stored.state == "closed":
             return None
         if stored.state == "queued":
             await inputs.move(self._connection, stored, state="placed")

@@ -123,7 +123,7 @@ async def _overruns(connection: Connection, runs: list[RunSnapshot]) -> list[Ove
 
 
 def _own_open_questions(facts: Facts) -> list[str]:
-    unsettled = [id_ for id_ in facts.questions if id_ not in facts.answers and id_ not in facts.closed]
+    unsettled = list(filter(facts.is_open, facts.questions))
     if not unsettled:
         return []
     tries = Tries(facts.records())

@@ -16,7 +16,6 @@ from agentbook.base.codec import schemas
 from agentbook.durable.journal.records import Question
 from agentbook.durable.runs import inputs, storage
 from agentbook.durable.runs.inputs import StoredInput
-from agentbook.durable.runs.pending import facts_asking
 from agentbook.jetstream.client.connection import Connection
 
 
@@ -53,10 +52,9 @@ async def deliver_if_asked(connection: Connection, early: StoredInput) -> None:
         await _hand_over(connection, early)
     if current.snapshot.driver == "cell" and not early.question.startswith(f"{early.run}~"):
         return  # the cell delivers while it waits: its journal does not say which questions it has given up
-    facts = await facts_asking(connection, current.snapshot, early.question)
+    facts = await storage.facts_asking(connection, current.snapshot, early.question)
     for question in list(facts.questions.values()):
-        is_open = question.id not in facts.answers and question.id not in facts.closed
-        if is_open and early.question in (question.id, question.asked):
+        if facts.is_open(question.id) and early.question in (question.id, question.asked):
             await deliver(connection, early.run, early.step, question)
 
 

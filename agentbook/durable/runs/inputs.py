@@ -42,20 +42,19 @@ from agentbook.base.ids import (
     check_any_run_id,
     other_format,
     root_of,
-    run_of,
 )
 from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.payloads import spilled, unspilled
-from agentbook.durable.journal.reader import RecentReads, look_at_fold, look_at_journal
-from agentbook.durable.journal.records import InputPlaced, Record, StepRuling, timestamp
+from agentbook.durable.journal.reader import RecentReads, look_at_journal
+from agentbook.durable.journal.records import InputPlaced, Record, StepRuling, describe_faults, timestamp
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.redaction_notices import announce, redactions_of
 from agentbook.durable.journal.resolutions import rule
 from agentbook.durable.journal.tool_results import shortened
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
+from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.storage import compare_and_swap
 from agentbook.durable.runs.wake_conditions import MODES, Arrival, message_wakes
 from agentbook.durable.runs.write_notices import empty_queues
@@ -149,6 +148,11 @@ class StoredInput(BaseModel):
     def unread(self) -> bool:
         return self.state in ("queued", "reserved")
 
+    @property
+    def is_void(self) -> bool:
+        """True if the input will have no effect, so that an answer in this state does not settle its question."""
+        return self.state in ("withdrawn", "unanswered")
+
     def encode(self) -> bytes:
         return self.model_dump_json(exclude={"seq"}, exclude_none=True).encode()
 
@@ -167,11 +171,7 @@ class StoredInput(BaseModel):
         try:
             return cls.model_validate({**fields, "seq": seq}, strict=True)
         except ValidationError as error:
-            problems: list[str] = []
-            for problem in error.errors():
-                location = ".".join(map(str, problem["loc"]))
-                problems.append(f"{location}: {problem['msg']}")
-            raise JournalError(f"Message {seq} is not an input: {'; '.join(problems)}") from None
+            raise JournalError(f"Message {seq} is not an input: {describe_faults(error)}") from None
 
 
 _listings = RecentReads[str, dict[str, StoredInput]]()
@@ -391,6 +391,12 @@ async def move(connection: Connection, current: StoredInput, **changes: object) 
     return await _write(connection, updated, current.seq)
 
 
+def place_of_answers(run: str, step: str) -> tuple[str, str]:
+    """Return the run id and ``{step}`` under which a run's answers are stored: for a sub-agent, those of its root."""
+    root, _, below = run.partition("~")
+    return root, below.partition("~")[0] or step
+
+
 async def close_question(connection: Connection, run: str, step: str, question: str) -> StoredInput | None:
     """Close a question that has timed out. If an answer arrived first, keep and return it."""
     closed = StoredInput(
@@ -405,7 +411,7 @@ async def close_question(connection: Connection, run: str, step: str, question: 
         current = await get(connection, run, step, closed.request_id)
         if current is not None and current.state == "closed":
             return None
-        if current is not None and current.state not in ("withdrawn", "unanswered"):
+        if current is not None and not current.is_void:
             return current
         expect = 0 if current is None else current.seq
         if await _write(connection, closed, expect) is not None:
@@ -783,15 +789,7 @@ async def check_asked(connection: Connection, run: RunSnapshot, question: str) -
     An approval cannot be given in advance, because the call to approve is not known yet.
     """
     key = key_of_approval(question)
-    if key is None:
-        return
-    asking = run_of(key)
-    is_sub_agent = asking.startswith(f"{run.run}~")
-    if is_sub_agent:
-        fold = await look_at_fold(connection, asking, AGENT_STEP, None)
-    else:
-        fold = await look_at_fold(connection, run.run, run.step_name, run.step.head)
-    if question not in fold.facts.questions:
+    if key is not None and question not in (await storage.facts_asking(connection, run, question)).questions:
         raise UsageError(
             f"Run {run.run} has not requested approval for {key!r}. See book.pending() or `agentbook pending`."
         )

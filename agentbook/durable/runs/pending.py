@@ -16,25 +16,22 @@ from pydantic import JsonValue
 from agentbook.base import codec
 from agentbook.base.errors import FormatVersion, JournalError, ResumeHalt, RunEnded, RunNotFound
 from agentbook.base.halt_messages import WithoutMessages
-from agentbook.base.ids import root_of, run_of
+from agentbook.base.ids import root_of
 from agentbook.base.notices import one_message
 from agentbook.durable.journal.approval_requests import (
-    APPROVAL_PREFIX,
     prompt_text,
     subject_of_approval,
     with_warning,
 )
 from agentbook.durable.journal.effect_ledger import read_key
 from agentbook.durable.journal.error_locations import describe_origin
-from agentbook.durable.journal.fold import Facts
-from agentbook.durable.journal.reader import look_at_fold
 from agentbook.durable.journal.records import BusyKey, Mismatch, Pause, Question, timestamp
 from agentbook.durable.runs import inputs, storage
 from agentbook.durable.runs.budgets import BUDGET_BOUNDS
 from agentbook.durable.runs.dispatching import halts_of, unknown_calls
 from agentbook.durable.runs.drivers import driver_of, open_agents, waits_unannounced
 from agentbook.durable.runs.run_index import unfinished_runs
-from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
+from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.unresolved_calls import unresolved_calls
 from agentbook.jetstream.client.connection import Connection
 
@@ -325,22 +322,11 @@ def _limit_halt(run: RunSnapshot, bound: str, since: str) -> Waiting:
 
 async def _open_question(connection: Connection, run: RunSnapshot, id_: str) -> Question | None:
     """Return an open question, or None if it is answered, even if the run has not read the answer yet."""
-    facts = await facts_asking(connection, run, id_)
-    root, _, below = run.run.partition("~")  # a sub-agent's answers are stored under its root
-    root_step = below.partition("~")[0] or run.step_name
-    answer = await inputs.get(connection, root, root_step, f"{inputs.ANSWER}{id_}")
-    if id_ in facts.answers or id_ in facts.closed:
-        return None
-    if answer is not None and answer.state not in ("withdrawn", "unanswered"):
+    facts = await storage.facts_asking(connection, run, id_)
+    answer = await inputs.get(connection, *inputs.place_of_answers(run.run, run.step_name), f"{inputs.ANSWER}{id_}")
+    if not facts.is_open(id_) or (answer is not None and not answer.is_void):
         return None
     return facts.questions.get(id_)
-
-
-async def facts_asking(connection: Connection, run: RunSnapshot, id_: str) -> Facts:
-    asking = run_of(id_.removeprefix(APPROVAL_PREFIX))
-    if asking.startswith(f"{run.run}~"):
-        return (await look_at_fold(connection, asking, AGENT_STEP, None)).facts
-    return (await storage.fold_of(connection, run)).facts
 
 
 def _question(run: str, question: Question) -> Waiting:

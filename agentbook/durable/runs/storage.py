@@ -22,10 +22,11 @@ from agentbook.base.errors import (
     PayloadTooLarge,
     RunNotFound,
 )
-from agentbook.base.ids import FORMAT_VERSION, other_format
+from agentbook.base.ids import AGENT_STEP, FORMAT_VERSION, other_format, run_of
+from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX
 from agentbook.durable.journal.block_steps import answers_in
 from agentbook.durable.journal.checkpoints import copied
-from agentbook.durable.journal.fold import Fold
+from agentbook.durable.journal.fold import Facts, Fold
 from agentbook.durable.journal.payloads import filled, spilled, unspilled
 from agentbook.durable.journal.reader import look_at_fold
 from agentbook.durable.journal.records import Commit, Pause, Record, Redactions, decode, merged_redactions
@@ -133,6 +134,14 @@ async def note_redactions(connection: Connection, run: str, new: Redactions) -> 
 async def fold_of(connection: Connection, run: RunSnapshot) -> Fold:
     """Read a run's journal, at least up to the last record that the snapshot accepted. Raises as `read_fold` does."""
     return await look_at_fold(connection, run.run, run.step_name, run.step.head, run.step.accepted_seq)
+
+
+async def facts_asking(connection: Connection, run: RunSnapshot, question: str) -> Facts:
+    """Return the facts of the run that asks a question: `run` itself, or one of its sub-agents."""
+    asking = run_of(question.removeprefix(APPROVAL_PREFIX))
+    if asking.startswith(f"{run.run}~"):
+        return (await look_at_fold(connection, asking, AGENT_STEP, None)).facts
+    return (await fold_of(connection, run)).facts
 
 
 async def last_record(connection: Connection, run: str, step: str) -> Record | None:
