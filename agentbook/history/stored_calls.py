@@ -134,7 +134,9 @@ def _can_be_pasted(position: str, run: str) -> bool:
 
 async def _keys_by_position(connection: Connection, run: str) -> dict[str, str]:
     keys: dict[str, str] = {}
-    for call in await _read_calls(connection, run):
+    snapshot = (await storage.require(connection, run)).snapshot
+    _, calls = await read_histories(connection, snapshot)
+    for call in calls:
         # While a restart waits for its approval, the call's position leads to that approval.
         approved = subject_of_approval(call.key) if call.status == "open" else key_of_approval(call.key)
         keys[call.position] = approved or call.key
@@ -144,12 +146,6 @@ async def _keys_by_position(connection: Connection, run: str) -> dict[str, str]:
             known = keys.pop(position, approved)
             keys[position] = approved if is_restart(call.key) else known
     return keys
-
-
-async def _read_calls(connection: Connection, run: str) -> list[Call]:
-    snapshot = (await storage.require(connection, run)).snapshot
-    _, calls = await read_histories(connection, snapshot)
-    return calls
 
 
 async def read_histories(
