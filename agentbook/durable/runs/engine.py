@@ -37,7 +37,7 @@ from agentbook.durable.runs.consumer import SERVER_ERRORS, Consumer, ConsumerSou
 from agentbook.durable.runs.dispatching import ensure
 from agentbook.durable.runs.events import StepEvent, event_of
 from agentbook.durable.runs.events import decode as decode_event
-from agentbook.durable.runs.inputs import EARLY, StoredInput, is_over, settle_late, waking_input
+from agentbook.durable.runs.inputs import EARLY, StoredInput, is_read_or_withdrawn, settle_late, waking_input
 from agentbook.durable.runs.periodic_repair import PeriodicRepair
 from agentbook.durable.runs.retention import Ages
 from agentbook.durable.runs.snapshots import RunSnapshot
@@ -46,6 +46,7 @@ from agentbook.durable.runs.timers import arm_all, cancel_wait, now_of, waker_of
 from agentbook.durable.runs.transitions import Accepted, Again, Dropped, advance
 from agentbook.durable.runs.wake_conditions import Arrival, Wake, later, timer_is_due
 from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.messages import header_text
 from agentbook.jetstream.client.reading import Delivery
 from agentbook.jetstream.client.streams import HISTORY, INPUTS, TIMERS
 
@@ -326,7 +327,7 @@ class Engine:
                     return
                 case Accepted(snapshot):
                     # Check after the run is seen to be waiting, so that no turn can read the input after the check.
-                    if isinstance(trigger, Arrival) and await is_over(self._connection, trigger):
+                    if isinstance(trigger, Arrival) and await is_read_or_withdrawn(self._connection, trigger):
                         self.counts["dropped.input_over"] += 1
                         return
                     # The save precedes the effects. If it loses to another engine or to a cancellation, nothing has
@@ -402,17 +403,13 @@ class Engine:
             # Events and timers have separate sequences, so the id includes the subject.
             msg_id=f"dead.{delivery.subject}.{delivery.seq}",
             headers={
-                "Agentbook-Error": _one_line(reason),
+                "Agentbook-Error": header_text(reason),
                 "Agentbook-Subject": delivery.subject,
                 "Agentbook-Sequence": str(delivery.seq),
             },
         )
         self.counts["dead"] += 1
         await delivery.ack()
-
-
-def _one_line(text: str) -> str:
-    return " ".join(text.split()).encode("ascii", "backslashreplace").decode()[:500]
 
 
 def _unwrap(error: Exception) -> Exception:
