@@ -66,7 +66,11 @@ class DepsChanges:
 
     @staticmethod
     def are_ahead_of_check(deps: object) -> bool:
-        """Return True in a check whose shared deps have changes already. A read would see them, and overwrite them."""
+        """Return True if the caller is a check, and its shared deps already have the changes of recorded calls.
+
+        A check replays a finished run from its start. A read that ran again would see the later changes in such deps,
+        and make its own change a second time, so the check must not run it.
+        """
         shared = _shared.get(id(deps))
         return shared is not None and bool(shared.calls) and api.Checking.innermost() is not None
 
