@@ -13,7 +13,7 @@ from pydantic import JsonValue, TypeAdapter, ValidationError
 from pydantic.errors import PydanticUserError
 
 from agentbook import views
-from agentbook.agents.authoring.tools import Tool, decoded, faults
+from agentbook.agents.authoring.tools import Tool, describe_errors, validate_typed
 from agentbook.agents.authoring.workflows import check_timeout, check_version
 from agentbook.base import codec
 from agentbook.base.codec.annotations import output_type_error
@@ -40,12 +40,12 @@ if TYPE_CHECKING:
     from agentbook.views.graph.agent_outline import AgentOutline, ToolOutline
     from agentbook.views.graph.formats import Direction, Graph
 
-_DESCRIPTION = "Submit the final answer. Call this tool on its own, once you have all the information you need."
+_HOW_TO_ANSWER = "Submit the final answer. Call this tool on its own, once you have all the information you need."
 
 _ANSWER = "answer"
 """The argument name under which an answer that is not a JSON object is wrapped."""
 
-_FENCED = re.compile(r"\s*```(?:json)?\s*\n(.*?)\n?```\s*", re.DOTALL)
+_CODE_BLOCK = re.compile(r"\s*```(?:json)?\s*\n(.*?)\n?```\s*", re.DOTALL)
 
 
 class BaseAgent(Declared):
@@ -74,22 +74,26 @@ class BaseAgent(Declared):
 
     @property
     def secrets(self) -> Mapping[str, str]:
-        """The agent's own credentials, each with its name. Only its runs redact them: they may be a customer's."""
+        """The credentials in the agent's model, each with its name.
+
+        They may belong to one customer, so only this agent's runs redact them, and not the whole book.
+        """
         return {}
 
     @property
     def replays(self) -> dict[str, Replay]:
-        return {entry.name: entry.policy.replay for entry in self.tools}
+        """Whether each tool is safe or unsafe, by its name."""
+        return {tool.name: tool.policy.replay for tool in self.tools}
 
     @cached_property
     def toolbox(self) -> dict[str, Tool[..., object]]:
-        return {entry.name: entry for entry in self.tools}
+        return {tool.name: tool for tool in self.tools}
 
     @property
     def tool_names(self) -> set[str]:
         """The names of the tools that are known before a run, with those of its sub-agents."""
-        below = (entry.agent.tool_names for entry in self.tools if isinstance(entry, SubAgent))
-        return set(self.toolbox).union(*below)
+        of_sub_agents = (tool.agent.tool_names for tool in self.tools if isinstance(tool, SubAgent))
+        return set(self.toolbox).union(*of_sub_agents)
 
     @property
     def lists_all_tools(self) -> bool:
@@ -104,7 +108,7 @@ class BaseAgent(Declared):
     @property
     def uses_state(self) -> bool:
         """True if a tool of the agent, or of a sub-agent, uses the run's variables and files."""
-        return any(entry.policy.state for entry in self.declared_tools)
+        return any(tool.policy.state for tool in self.declared_tools)
 
     @property
     def declared_tools(self) -> Sequence[Tool[..., object]]:
@@ -119,20 +123,21 @@ class BaseAgent(Declared):
     @property
     def pickler(self) -> Pickler | None:
         """Set if a tool can use initial values that are not data."""
-        return next(filter(None, (entry.pickler for entry in self.declared_tools)), None)
+        return next(filter(None, (tool.pickler for tool in self.declared_tools)), None)
 
     @property
     def halting(self) -> frozenset[str]:
-        return frozenset(entry.name for entry in self.tools if entry.policy.on_unknown == "halt")
+        """The tools whose unknown outcomes halt the run."""
+        return frozenset(tool.name for tool in self.tools if tool.policy.on_unknown == "halt")
 
     @property
     def transactional(self) -> frozenset[str]:
         """The tools whose failures roll back a saga run: those that are unsafe or have a compensation."""
-        return frozenset(entry.name for entry in self.tools if entry.transactional)
+        return frozenset(tool.name for tool in self.tools if tool.transactional)
 
     @property
     def reconcilers(self) -> dict[str, Reconcile]:
-        return {entry.name: entry.reconciled for entry in self.tools if entry.policy.reconcile is not None}
+        return {tool.name: tool.reconciled for tool in self.tools if tool.policy.reconcile is not None}
 
     def graph(self, *, direction: Direction = "LR") -> Graph:
         """Return the graph of the agent's model, tools and sub-agents.
@@ -178,8 +183,8 @@ class BaseAgent(Declared):
 def initial_values_of(agent: str, tools: Sequence[Tool[..., object]]) -> dict[str, object]:
     """Return the variables of an agent's tools. Raises `ConfigError` if two disagree."""
     values: dict[str, object] = {}
-    for entry in tools:
-        for name, value in entry.initial_values.items():
+    for tool in tools:
+        for name, value in tool.initial_values.items():
             if values.setdefault(name, value) is not value:
                 raise ConfigError(
                     f"Agent {agent} has two different variables named {name}. Its tools and sub-agents share one "
@@ -326,7 +331,7 @@ class Agent(BaseAgent):
             "loop": LoopBounds(max_iterations=max_iterations, max_duration=max_duration),
         }
         for field, value in fields.items():
-            object.__setattr__(self, field, value)
+            object.__setattr__(self, field, value)  # the class is frozen
 
     @staticmethod
     def keep_recent(max_tokens: int) -> HistoryHook:
@@ -372,10 +377,8 @@ class Agent(BaseAgent):
         model = answering(self.model)
         if is_remote(model):
             model.check()
-        if isinstance(self.model, ScriptedModel):
-            return
-        # A custom model may read a provider's key itself.
-        redact_environment(redactor)
+        if not isinstance(self.model, ScriptedModel):  # any other model, even a custom one, may read a provider's key
+            redact_environment(redactor)
 
     @property
     def secrets(self) -> Mapping[str, str]:
@@ -394,8 +397,8 @@ class Agent(BaseAgent):
     @property
     def lists_all_tools(self) -> bool:
         """False if a tool takes its `ToolCall`, with which it may start steps and agents."""
-        below = (entry.agent.lists_all_tools for entry in self.tools if isinstance(entry, SubAgent))
-        return all(below) and not any(entry.wants_call for entry in self.tools)
+        of_sub_agents = (tool.agent.lists_all_tools for tool in self.tools if isinstance(tool, SubAgent))
+        return all(of_sub_agents) and not any(tool.wants_call for tool in self.tools)
 
     def specs(self, initial: Mapping[str, StoredValue] | None = None) -> list[ToolSpec]:
         """Return the tool definitions for the model. With structured output, the last one is `final_answer`.
@@ -403,7 +406,7 @@ class Agent(BaseAgent):
         Args:
             initial: The state with which the run has started, which a tool may describe.
         """
-        specs = [ToolSpec(entry.name, entry.description_for(initial or {}), entry.schema) for entry in self.tools]
+        specs = [ToolSpec(tool.name, tool.description_for(initial or {}), tool.schema) for tool in self.tools]
         if self.output is not None:
             specs.append(self.output.spec)
         return specs
@@ -441,29 +444,29 @@ class Agent(BaseAgent):
 
 
 def _checked_tool_names(agent: str, tools: Sequence[Tool[..., object]]) -> list[str]:
-    for entry in tools:
-        _check_tool(agent, entry)
-    names = [entry.name for entry in tools]
+    for tool in tools:
+        _check_tool(agent, tool)
+    names = [tool.name for tool in tools]
     duplicates = sorted({name for name in names if names.count(name) > 1})
     if duplicates:
         raise ConfigError(f"Agent {agent} has two tools named {', '.join(duplicates)}. Rename one with @tool(name=…).")
     return names
 
 
-def _check_tool(agent: str, entry: object) -> None:
-    if isinstance(entry, Tool):
+def _check_tool(agent: str, tool: object) -> None:
+    if isinstance(tool, Tool):
         return
-    if callable(entry):
+    if callable(tool):
         raise ConfigError(
-            f'Agent {agent}: {function_name(entry)} is a plain function. Decorate it with @tool(replay="safe") or '
+            f'Agent {agent}: {function_name(tool)} is a plain function. Decorate it with @tool(replay="safe") or '
             '@tool(replay="unsafe").'
         )
-    raise ConfigError(f"Agent {agent}: {entry!r} is not a tool.")
+    raise ConfigError(f"Agent {agent}: {tool!r} is not a tool.")
 
 
-def may_be_unsafe(entry: Tool[..., object]) -> bool:
+def may_be_unsafe(tool: Tool[..., object]) -> bool:
     """Return whether a tool is unsafe, or can start an unsafe step or another agent."""
-    return entry.policy.replay == "unsafe" or entry.wants_call or isinstance(entry, SubAgent)
+    return tool.policy.replay == "unsafe" or tool.wants_call or isinstance(tool, SubAgent)
 
 
 class SubAgent(Tool[..., object]):
@@ -550,23 +553,25 @@ class Output:
         fault = output_type_error(annotation)
         if fault:
             raise ConfigError(f"Agent {agent}: an output of type {annotation!r} cannot be stored: {fault}")
-        self._wrapped = schema.get("type") != "object"
-        if self._wrapped:
-            schema = _wrapped(schema)
-        self.spec = ToolSpec(FINAL_ANSWER, _DESCRIPTION, schema)
+        self._is_wrapped = schema.get("type") != "object"
+        if self._is_wrapped:
+            schema = _wrap_in_object(schema)
+        self.spec = ToolSpec(FINAL_ANSWER, _HOW_TO_ANSWER, schema)
 
     def read(self, value: JsonValue) -> object:
-        if self._wrapped and isinstance(value, dict) and list(value) == [_ANSWER]:
+        """Return an answer in the declared type. Raises `InvalidOutput`."""
+        if self._is_wrapped and isinstance(value, dict) and list(value) == [_ANSWER]:
             value = value[_ANSWER]
         try:
-            return decoded(self._adapter, value)
+            return validate_typed(self._adapter, value)
         except ValidationError as error:
-            raise InvalidOutput(faults(error)) from error
+            raise InvalidOutput(describe_errors(error)) from error
 
     def of_text(self, text: str) -> JsonValue:
-        fenced = _FENCED.fullmatch(text)
+        """Return the answer of a model that has replied with text: the JSON in that text, or else the text itself."""
+        code_block = _CODE_BLOCK.fullmatch(text)
         try:
-            value = cast("JsonValue", json.loads(fenced[1] if fenced else text))
+            value = cast("JsonValue", json.loads(code_block[1] if code_block else text))
         except (ValueError, RecursionError):
             return text
         # "42" may be a number, or the expected string.
@@ -590,7 +595,8 @@ def _inline_root_ref(schema: dict[str, Any]) -> dict[str, JsonValue]:
     return schema
 
 
-def _wrapped(schema: dict[str, JsonValue]) -> dict[str, JsonValue]:
+def _wrap_in_object(schema: dict[str, JsonValue]) -> dict[str, JsonValue]:
+    """Make a schema the only property of an object, which a tool's arguments must be. ``$defs`` stays at the top."""
     own = {name: value for name, value in schema.items() if name != "$defs"}
     whole: dict[str, JsonValue] = {
         "type": "object",

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_type_hints
 
 from pydantic import JsonValue, PydanticUserError, TypeAdapter, ValidationError
 
-from agentbook.agents.authoring.tools import decoded, faults
+from agentbook.agents.authoring.tools import describe_errors, validate_typed
 from agentbook.base import codec
 from agentbook.base.errors import ConfigError, InvalidInput
 from agentbook.base.ids import check_name
@@ -132,10 +132,10 @@ class WorkflowFunction(Declared):
         except (IndexError, NameError, PydanticUserError):
             return data
         try:
-            value = decoded(adapter, data)
-            again = decoded(adapter, data)
+            value = validate_typed(adapter, data)
+            again = validate_typed(adapter, data)
         except ValidationError as error:
-            raise InvalidInput(f"Invalid input for workflow {self.name}: {faults(error)}") from None
+            raise InvalidInput(f"Invalid input for workflow {self.name}: {describe_errors(error)}") from None
         if not codec.same(codec.encode(value, "input"), codec.encode(again, "input")):
             raise InvalidInput(
                 f"The input of workflow {self.name} has a non-deterministic default, such as a new id or the current "

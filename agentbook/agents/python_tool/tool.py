@@ -131,11 +131,11 @@ class PythonTool(Tool[..., object]):
         description = _described({name: (value["kind"], value.get("columns", "")) for name, value in outlines.items()})
         super().__init__(_function(policy.timeout, env), description=description, **policy.as_tool_options())
 
-    def _adopt(self, policy: CallPolicy) -> None:
+    def _set_policy(self, policy: CallPolicy) -> None:
         policy.checked(TOOL, f"Tool {self.name}")
         if not policy.state:
             raise ConfigError(f"Tool {self.name} works on the run's variables and files, so it needs state=True.")
-        super()._adopt(policy._replace(timeout=None))
+        super()._set_policy(policy._replace(timeout=None))
         self._options = policy
         self.function = _function(policy.timeout, self._env)
 
@@ -146,7 +146,7 @@ class PythonTool(Tool[..., object]):
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name in OPTIONS:
-            self._adopt(self._options._replace(**{name: value}))
+            self._set_policy(self._options._replace(**{name: value}))
         else:
             super().__setattr__(name, value)
 
