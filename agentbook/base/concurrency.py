@@ -36,6 +36,12 @@ async def stop_tasks(*tasks: asyncio.Future[Any] | None) -> None:
     await asyncio.gather(*started, return_exceptions=True)
 
 
+def discard_error(task: asyncio.Future[Any]) -> None:
+    """Retrieve a finished task's error, so that asyncio does not log it. Pass this to ``add_done_callback``."""
+    if not task.cancelled():
+        task.exception()
+
+
 async def nap(event: asyncio.Event, seconds: float) -> None:
     """Sleep for `seconds`, or until the event is set."""
     with suppress(TimeoutError):

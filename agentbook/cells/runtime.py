@@ -141,7 +141,7 @@ class _CellSteps(Steps):
 
 
 class _CellSagas(Sagas):
-    async def _waited_for(self, result: RollbackResult) -> bool:
+    async def _pause_if_blocked(self, result: RollbackResult) -> bool:
         return False  # `SagaAborted` tells the user what blocks the rollback
 
 

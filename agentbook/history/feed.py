@@ -15,7 +15,7 @@ from contextlib import aclosing
 from itertools import takewhile
 from typing import Any, NamedTuple, TypeVar
 
-from agentbook.base.concurrency import stop_tasks
+from agentbook.base.concurrency import discard_error, stop_tasks
 from agentbook.base.errors import JournalError
 from agentbook.base.ids import root_of
 from agentbook.durable.journal.records import Record, decode
@@ -248,5 +248,5 @@ class Subscriber:
 def start_task(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a task whose error asyncio does not log: once the book closes, no reader is left to retrieve it."""
     task = asyncio.create_task(work)
-    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    task.add_done_callback(discard_error)
     return task

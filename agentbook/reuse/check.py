@@ -20,6 +20,7 @@ from agentbook.agents.worker.attempt import attempt
 from agentbook.agents.worker.registry import registration_of
 from agentbook.agents.worker.sub_agents import ChildRuns
 from agentbook.base import codec
+from agentbook.base.concurrency import discard_error
 from agentbook.base.errors import CancelSignal, ModelError, Signal
 from agentbook.base.ids import OPENING
 from agentbook.durable.calls.gate import Decision, NewCall, NewStep, Reread, Use, refuse_new_call
@@ -196,7 +197,7 @@ class Check(DryRun):
             if not work.done():
                 turn.stop(ended)
                 work.cancel()
-                work.add_done_callback(lambda _: work.cancelled() or work.exception())
+                work.add_done_callback(discard_error)
                 await asyncio.wait([work], timeout=_CLEANUP_SECONDS)
             elif turn.code.suspended:
                 await turn.cancel_waiting(ended)

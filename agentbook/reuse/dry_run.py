@@ -18,6 +18,7 @@ from agentbook.agents.worker.registry import registration_of, sub_agents_of
 from agentbook.agents.worker.turn import Turn
 from agentbook.agents.worker.turn_claim import TurnClaim
 from agentbook.agents.worker.turn_task import ReplayLog, TurnTask
+from agentbook.base.concurrency import discard_error
 from agentbook.base.errors import Paused
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
@@ -74,7 +75,7 @@ class DryRun:
         finally:
             work.cancel()
             await asyncio.wait([work], timeout=_PATIENCE)
-            work.add_done_callback(lambda _: work.cancelled() or work.exception())
+            work.add_done_callback(discard_error)
 
     def _enter_run(self) -> None:
         enter_run("", self.run.run)

@@ -14,9 +14,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from types import TracebackType
-from typing import Self, TypeVar, overload
+from typing import NamedTuple, Self, TypeVar, overload
 
 from agentbook.base import codec
+from agentbook.base.concurrency import discard_error
 from agentbook.base.errors import (
     ConfigError,
     HaltSignal,
@@ -68,7 +69,6 @@ _RESUMABLE = (JournalError, RunEnded)
 
 _NAME_SAGAS = "Sagas of one name are matched by their order: in a loop, name each by its item, as in run.saga(item_id)."
 
-Compensation = tuple[Callable[..., object], bool]
 Plan = Callable[[Sequence[Record]], list[CallToUndo]]
 """A function that decides how to compensate each call, given the records that the rollback has written so far."""
 
@@ -97,14 +97,14 @@ class Saga:
     def __init__(self, sagas: Sagas, name: str) -> None:
         self.name = name
         self._sagas = sagas
-        self._full = sagas.services.prefix + name
-        self._known = sagas.known.setdefault(self._full, SagaCode())
+        self._full_name = sagas.services.prefix + name
+        self._code = sagas.declared.setdefault(self._full_name, SagaCode())
         self._inside = False
 
     async def __aenter__(self) -> Self:
-        await self._sagas.enter(self._full)
+        await self._sagas.enter(self._full_name)
         self._inside = True
-        self._sagas.enter_scope(self._full)
+        self._sagas.enter_scope(self._full_name)
         return self
 
     @overload
@@ -175,7 +175,7 @@ class Saga:
             once=once,
             repeat=repeat,
         )
-        call = self._sagas.call(name, fn, args, kwargs, policy, saga=self._full)
+        call = self._sagas.identify(name, fn, args, kwargs, policy, saga=self._full_name)
         call = call.with_options(on_unknown="halt")  # whatever its tool says, a rollback needs the outcome
         tool = tool_of(fn)
         if undo is None and tool is not None and tool.policy.compensate is not None:
@@ -183,18 +183,18 @@ class Saga:
         if call.effect is not None:
             call = call._replace(effect=call.effect._replace(in_saga=undo is not None))
         takes_value = undo is not None and _takes_value(undo, name)
-        self._sagas.check(call, inside=self._inside)
-        self._known.steps[call.name] = call
+        self._sagas.check_step(call, inside=self._inside)
+        self._code.steps[call.name] = call
         if undo is not None:
-            self._known.undos[call.name] = (undo, takes_value)
+            self._code.compensations[call.name] = StepUndo(undo, takes_value)
         return await self._sagas.perform(call)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._inside = False
-        self._sagas.leave_scope(self._full)
-        await self._sagas.leave(self._full, error)
+        self._sagas.leave_scope(self._full_name)
+        await self._sagas.leave(self._full_name, error)
 
 
 def _takes_value(undo: Callable[..., object], step: str) -> bool:
@@ -206,12 +206,14 @@ def _takes_value(undo: Callable[..., object], step: str) -> bool:
     refuse_guarded_compensation(undo)
     try:
         signature = inspect.signature(undo)
-    except (ValueError, TypeError):
+    except (ValueError, TypeError):  # some built-in functions have no signature
         return True
-    for arguments in (["result"], []):
-        with suppress(TypeError):
-            signature.bind(*arguments)
-            return bool(arguments)
+    with suppress(TypeError):
+        signature.bind("result")
+        return True
+    with suppress(TypeError):
+        signature.bind()
+        return False
     named = (p for p in signature.parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD))
     required = ", ".join(p.name for p in named if p.default is p.empty)
     raise ConfigError(
@@ -220,25 +222,38 @@ def _takes_value(undo: Callable[..., object], step: str) -> bool:
     )
 
 
+class StepUndo(NamedTuple):
+    """The compensation of a step, and whether it takes the step's result."""
+
+    function: Callable[..., object]
+    takes_value: bool
+
+
 @dataclass(slots=True)
 class SagaCode:
     """The steps and compensations that the code has declared for one saga.
 
     Attributes:
-        undos: each step's compensation, and whether it takes the step's result.
-        over: True once nothing is left to compensate.
+        is_settled: True once nothing is left to compensate.
         succeeded: True once the block has exited without an error, even if that is not recorded yet.
     """
 
     steps: dict[str, StepCall] = field(default_factory=dict[str, StepCall])
-    undos: dict[str, Compensation] = field(default_factory=dict[str, Compensation])
-    over: bool = False
+    compensations: dict[str, StepUndo] = field(default_factory=dict[str, StepUndo])
+    is_settled: bool = False
     succeeded: bool = False
 
 
 @dataclass(slots=True, eq=False)
 class Sagas:
-    """The sagas of one run, by name in `known`. `call` identifies a step; `perform` and `halt` are `StepRunner`'s."""
+    """The sagas of one run.
+
+    Attributes:
+        identify: builds the `StepCall` for a call of `Saga.do`.
+        perform: executes or replays a step.
+        halt: pauses the run until an operator has resolved the calls with unknown outcomes.
+        declared: what the code has declared for each saga that it has reached, by the saga's full name.
+    """
 
     journal: TurnJournal
     named: NamedRecords
@@ -246,24 +261,24 @@ class Sagas:
     pausing: PauseCoordinator
     services: RunServices
     checks: UsageChecks
-    call: Callable[..., StepCall]
+    identify: Callable[..., StepCall]
     perform: Callable[[StepCall], Awaitable[object]]
     halt: Callable[[tuple[Halted, ...], BaseException | None], Awaitable[None]]
-    known: dict[str, SagaCode] = field(default_factory=dict[str, SagaCode])
+    declared: dict[str, SagaCode] = field(default_factory=dict[str, SagaCode])
 
     @property
-    def id(self) -> str:
+    def run_id(self) -> str:
         return self.journal.writer.place.run
 
     @property
     def open(self) -> bool:
         """True while a saga would need a rollback if the run failed or were cancelled."""
         facts = self.named.facts
-        started = set(self.known)
+        started = set(self.declared)
         for step in facts.steps.values():
             started.update(step.sagas)
-        over = {name for name, known in self.known.items() if known.over}
-        return not all(saga_compensation.saga_has_ended(facts, name) for name in started - over)
+        settled = {name for name, code in self.declared.items() if code.is_settled}
+        return not all(saga_compensation.saga_has_ended(facts, name) for name in started - settled)
 
     def enter_scope(self, saga: str) -> None:
         """Mark the current task as inside a saga's block. A cell calls it too, because `enter` runs in another task."""
@@ -290,7 +305,7 @@ class Sagas:
         call = call._replace(within=tuple(sagas), metadata={**call.metadata, "within": sagas})
         facts = self.named.facts
         for saga in sagas:
-            self.known[saga].steps[call.name] = call
+            self.declared[saga].steps[call.name] = call
             if saga in facts.failed and may_have_effect(facts, call.name) and saga not in facts.steps[call.name].sagas:
                 warn(
                     f"Step {call.asked!r} is recorded outside of saga {saga!r}, which has failed. The step's effect "
@@ -309,7 +324,7 @@ class Sagas:
     async def compensate_tool(self, tool: DeclaredTool, call: StepCall, result: object) -> None:
         """Run the compensation that a step's tool declares, with the arguments that it has in an `Agent`."""
         writer = self.journal.writer
-        key = step_key(self.id, writer.place.step, call.name)
+        key = step_key(self.run_id, writer.place.step, call.name)
         binding = plain_binding(writer, f"{key}.undo", self.named.facts.steps[call.name].first_record)
         own_call = ToolCall(tool.name, tool_input(call, tool), binding=binding)
         await tool.run_compensation(tool_arguments(call, tool), codec.encode(result), own_call)
@@ -326,14 +341,14 @@ class Sagas:
         facts = self.named.facts
         enclosing = self._enclosing()
         for saga in (*saga_compensation.open_sagas(facts), *filter(None, facts.failed)):
-            known = self.known.get(saga, SagaCode())
-            plan = saga_compensation.plan_saga(facts, saga, known.undos.__contains__)
+            code = self.declared.get(saga, SagaCode())
+            plan = saga_compensation.plan_saga(facts, saga, code.compensations.__contains__)
             # A failed saga has reported its uncompensated steps in `SagaAborted`.
             settled = ("skip", "done", "uncompensated") if saga in facts.failed else ("skip", "done")
             steps = [call.subject for call in reversed(plan) if call.status not in settled]
-            if steps and not (known.succeeded or saga in enclosing):
+            if steps and not (code.succeeded or saga in enclosing):
                 raise UsageError(
-                    f"Cannot complete run {self.id}: saga {saga!r} is still open, and these steps are not "
+                    f"Cannot complete run {self.run_id}: saga {saga!r} is still open, and these steps are not "
                     f"compensated: {', '.join(steps)}. Run the saga's block again to finish it, or call run.cancel() "
                     "first to roll it back. In a cell, put a timeout inside the saga's block, so that it fails the saga"
                 )
@@ -346,12 +361,12 @@ class Sagas:
         step = facts.steps.get(saga)
         if step is not None and not saga_compensation.saga_has_ended(facts, saga):
             raise ConfigError(f"{saga!r} is the name of a recorded step. Give the saga another name.")
-        known = self.known.setdefault(saga, SagaCode())
-        known.over = saga_compensation.saga_has_ended(facts, saga)
-        if self.services.sagas and not known.over and self.services.undoing is None and not self.checks.ended:
+        code = self.declared.setdefault(saga, SagaCode())
+        code.is_settled = saga_compensation.saga_has_ended(facts, saga)
+        if self.services.sagas and not code.is_settled and self.services.undoing is None and not self.checks.ended:
             await self.services.sagas.entered()
 
-    def check(self, call: StepCall, *, inside: bool) -> None:
+    def check_step(self, call: StepCall, *, inside: bool) -> None:
         """Reject a step that could not be compensated with its saga. `inside` is whether the block is still open."""
         saga = call.saga or ""
         facts = self.named.facts
@@ -359,8 +374,8 @@ class Sagas:
             raise ConfigError(f"Step {call.name!r} has the same name as its saga. Give the step another name.")
 
         step = facts.steps.get(call.name)
-        may_have_effect = step is not None and (step.final_record is not None or step.outcome_unknown)
-        if step is not None and may_have_effect and step.saga != saga:
+        may_have_run = step is not None and (step.final_record is not None or step.outcome_unknown)
+        if step is not None and may_have_run and step.saga != saga:
             if self.services.undoing is not None:
                 raise RollingBack(f"Step {call.name!r} is recorded outside of saga {saga!r}.")
             where = f"in saga {step.saga!r}" if step.saga is not None else "outside of a saga"
@@ -377,9 +392,8 @@ class Sagas:
                 f"Step {call.asked!r} is recorded with other arguments in saga {saga!r}, which has failed. It is not "
                 f"executed, and the saga fails as before. {_NAME_SAGAS}"
             )
-        if step is not None and step.final_record is not None:
-            return
-        if not inside:
+        is_replayed = step is not None and step.final_record is not None
+        if not (inside or is_replayed):
             raise UsageError(
                 f"The block of saga {saga!r} has exited. Call {call.name!r} inside its `async with` block."
             )
@@ -398,39 +412,47 @@ class Sagas:
             Paused: a step's outcome is unknown, or a compensation raised.
         """
         facts = self.named.facts
-        if self.known[saga].over:
+        if self.declared[saga].is_settled:
             return
         undoing = self.services.undoing
         rolls_back = undoing is not None or saga in facts.failed
+        # The code's own timeout or `task.cancel()` fails the saga, unlike a cancellation by the worker.
         cancelled_by_code = isinstance(error, asyncio.CancelledError) and is_cancelled() and self.pausing.is_active
         if not cancelled_by_code and not _ends_saga(error, rolls_back=rolls_back):
             return
-        if self.checks.ended and not rolls_back:
+        if self.checks.ended and not rolls_back:  # an ended run is only replayed, and records nothing
             return
         if error is None and not rolls_back:
-            self.known[saga].succeeded = True
+            self.declared[saga].succeeded = True
             await self.named.writer.wait_while_closing()  # if the last step outlasted a time limit, roll back
             self.journal.check()
             await self.named.store_value_once(saga, None, saga)
-            await self._over(saga)
+            await self._mark_settled(saga)
             return
+        await self._fail(saga, error, undoing, cancelled_by_code=cancelled_by_code)
+
+    async def _fail(
+        self, saga: str, error: BaseException | None, undoing: ErrorInfo | None, *, cancelled_by_code: bool
+    ) -> None:
+        """Roll a saga back, and raise what its code must see. `undoing` is the cause if the whole run rolls back."""
+        facts = self.named.facts
         cause = undoing
         if cause is None and error is not None:
             cause = error_info(error)
         async with self.pausing.active_call():
-            result = await shielded(self._undo(saga, cause), self.journal.check)
-            while await self._waited_for(result):
-                result = await shielded(self._undo(saga, cause), self.journal.check)
-            aborted = await self._aborted(saga, result)
+            result = await shielded(self._roll_back(saga, cause), self.journal.check)
+            while await self._pause_if_blocked(result):
+                result = await shielded(self._roll_back(saga, cause), self.journal.check)
+            aborted = await self._abort_error(saga, result)
             if result.halted or result.error is not None:
-                for call in self.known[saga].steps.values():
-                    # A second try would repeat the effect.
+                for call in self.declared[saga].steps.values():
+                    # The rollback is incomplete, so a second try or a fallback could repeat an effect that remains.
                     execution_behind(call).refusals.withhold(facts, call, aborted)
                 raise aborted from self._cause(saga, error)
-            for call in self.known[saga].steps.values():
+            for call in self.declared[saga].steps.values():
                 if call.agent is not None:  # even if its caller was cancelled, an equal call is now another try
                     execution_behind(call).matched.finished.setdefault(call.name, logical_time())
-            await self._over(saga)  # inside the block, or a sibling's question would pause the run first
+            await self._mark_settled(saga)  # inside the block, or a sibling's question would pause the run first
         if cancelled_by_code:
             if aborted.uncompensated:
                 warn(str(aborted))
@@ -438,10 +460,13 @@ class Sagas:
         if undoing is None or self._has_later_steps(saga):
             raise aborted from self._cause(saga, error)
         if error is None or isinstance(error, Exception):
-            raise RollingBack(f"Saga {saga!r} of run {self.id} was rolled back.") from error
+            raise RollingBack(f"Saga {saga!r} of run {self.run_id} was rolled back.") from error
 
     def _has_later_steps(self, saga: str) -> bool:
-        """Return whether the code has continued after a saga failed. The run's rollback must replay that part too."""
+        """Return whether the code has caught this saga's failure before, and then made steps in another saga.
+
+        The run's rollback must reach those steps too, so the code must get `SagaAborted` again.
+        """
         facts = self.named.facts
         return any(step.sagas and step.first_record.seq > facts.failed[saga].seq for step in facts.steps.values())
 
@@ -456,28 +481,28 @@ class Sagas:
         facts = self.named.facts
         names = [*saga_compensation.open_sagas(facts), *(saga for saga in facts.failed if saga is not None)]
         for saga in names:
-            if saga not in self.known and not saga_compensation.saga_has_ended(facts, saga):
-                self.known[saga] = SagaCode()
+            if saga not in self.declared and not saga_compensation.saga_has_ended(facts, saga):
+                self.declared[saga] = SagaCode()
                 await self.leave(saga, RollingBack("the code no longer enters this saga"))
 
-    async def _undo(self, saga: str, cause: ErrorInfo | None) -> RollbackResult:
-        known = self.known[saga]
+    async def _roll_back(self, saga: str, cause: ErrorInfo | None) -> RollbackResult:
+        code = self.declared[saga]
         if saga not in self.named.facts.failed:
             assert cause is not None, "a saga fails through an error, or because its run ends"
             await self.named.fail_saga(cause, saga)
         # In a replay, this task may arrive here before another task of the block has registered its compensations.
         await yield_to_loop(START_TICKS + len(self.named.facts.steps))
-        for call in list(known.steps.values()):
+        for call in list(code.steps.values()):
             if call.agent is not None and not self.checks.ended:
                 await self.steps.cancel_agent(call)  # it could wait for an answer, or start further calls
                 self.pausing.recheck()
-        while in_flight := [running for name, running in self.steps.in_flight.items() if name in known.steps]:
+        while in_flight := [running for name, running in self.steps.in_flight.items() if name in code.steps]:
             for running in in_flight:
                 await running.wait_ended()
 
         def plan(_: Sequence[Record]) -> list[CallToUndo]:
             facts = self.named.facts
-            return saga_compensation.plan_saga(facts, saga, known.undos.__contains__, known.steps.__contains__)
+            return saga_compensation.plan_saga(facts, saga, code.compensations.__contains__, code.steps.__contains__)
 
         if self.checks.ended:
             # A run that has ended only reports the earlier rollback.
@@ -485,15 +510,15 @@ class Sagas:
 
         async def undo(planned: CallToUndo) -> bool:
             if planned.child is not None:
-                agent = known.steps[planned.start.name].agent
+                agent = code.steps[planned.start.name].agent
                 agents = self.services.agents
                 assert agent is not None, "the step is a `run.agent`"
                 assert agents is not None, "the run has not ended"
                 await agents().roll_back(planned.child, agent, self.named.facts.failed[saga].cause)
                 summaries = await agents().summaries(planned.child, planned.subject)
                 return any(summary.uncompensated or summary.unknown for summary in summaries)
-            function, takes_value = known.undos[planned.start.name]
-            step = known.steps[planned.start.name]
+            function, takes_value = code.compensations[planned.start.name]
+            step = code.steps[planned.start.name]
             function = substituted(function, step, self.services.prefix, "undo")
             value = codec.decode(planned.value, step.returns)
             arguments = (value,) if takes_value else ()
@@ -501,12 +526,12 @@ class Sagas:
             return False
 
         def halted(planned: CallToUndo) -> Halted:
-            call = known.steps.get(planned.start.name)
+            call = code.steps.get(planned.start.name)
             assert isinstance(planned.call, NamedStep), "a saga has steps only"
             return Halted(planned.call, DIED) if call is None else self.steps.halted(call)
 
         async def reconcile(planned: CallToUndo) -> Record | None:
-            call = known.steps.get(planned.start.name)
+            call = code.steps.get(planned.start.name)
             if call is None or call.policy.reconcile is None:
                 return None
             return await self.steps.reconcile(call)
@@ -516,8 +541,8 @@ class Sagas:
         except Paused as paused:  # the rollback of an agent needs an operator
             return RollbackResult(plan(()), error=paused)
 
-    async def _waited_for(self, result: RollbackResult) -> bool:
-        """Pause the run for a blocked rollback. Return True if it may continue."""
+    async def _pause_if_blocked(self, result: RollbackResult) -> bool:
+        """Pause the run if a rollback is blocked. Return True after the pause, to try the rollback again."""
         if result.halted:
             await self.halt(result.halted, None)
             return True
@@ -526,15 +551,15 @@ class Sagas:
             return True
         if result.error is None or result.failed is None:
             return False
-        await self.pausing.wait(compensation_halt(self.id, result.failed, result.error, result.calls))
+        await self.pausing.wait(compensation_halt(self.run_id, result.failed, result.error, result.calls))
         return True
 
-    async def _over(self, saga: str) -> None:
-        self.known[saga].over = True
+    async def _mark_settled(self, saga: str) -> None:
+        self.declared[saga].is_settled = True
         if self.services.sagas and self.services.undoing is None and not self.open:
             await self.services.sagas.left()
 
-    async def _aborted(self, saga: str, result: RollbackResult) -> SagaAborted:
+    async def _abort_error(self, saga: str, result: RollbackResult) -> SagaAborted:
         facts = self.named.facts
         agents = self.services.agents
         failed = facts.failed[saga].cause
@@ -547,7 +572,7 @@ class Sagas:
         book = self.named.writer.book
         stopped = unpaused_halt(result.halted[0], book=book) if result.halted else result.error
         return SagaAborted(
-            self.id,
+            self.run_id,
             saga,
             f"{failed.type}: {failed.message}",
             compensated=report.compensated,
@@ -557,13 +582,13 @@ class Sagas:
         )
 
     def _cause(self, saga: str, error: BaseException | None) -> BaseException:
-        if error is not None and _fails(error):
+        if error is not None and _fails_saga(error):
             return error
         recorded = self.named.facts.failed[saga].cause
         return ToolError(recorded.type, recorded.message)
 
 
-def _fails(error: BaseException) -> bool:
+def _fails_saga(error: BaseException) -> bool:
     """Return whether an exception fails its saga. A shutdown, a cancellation or a lost claim does not."""
     return isinstance(error, Exception) and not isinstance(error, _RESUMABLE)
 
@@ -572,14 +597,14 @@ def _ends_saga(error: BaseException | None, *, rolls_back: bool) -> bool:
     """Return whether a saga ends when its block exits with `error`. Otherwise it stays open, to be resumed."""
     if rolls_back:
         return _continues_rollback(error)
-    return error is None or _fails(error)
+    return error is None or _fails_saga(error)
 
 
 def _continues_rollback(error: BaseException | None) -> bool:
     """Return whether a rollback in progress may continue after the saga's block exits with `error`."""
-    if error is None or isinstance(error, RollingBack) or _fails(error):
+    if error is None or isinstance(error, RollingBack) or _fails_saga(error):
         return True
-    return isinstance(error, BaseExceptionGroup) and error.subgroup(RollingBack) is not None  # pyright: ignore[reportUnknownMemberType] - of whatever else
+    return isinstance(error, BaseExceptionGroup) and error.subgroup(RollingBack) is not None  # pyright: ignore[reportUnknownMemberType] - the group's type is unknown
 
 
 @dataclass(frozen=True, slots=True)
@@ -643,7 +668,8 @@ async def compensate_all(
             return RollbackResult(planned, error=missed, failed=pending)
         iteration = named.writer.place.iteration
         name = pending.start.name
-        # An interceptor's result has no effect. The record is still needed: it makes an equal call another try.
+        # A call whose result an interceptor has supplied never ran, so there is nothing to compensate. The record is
+        # still written, because it lets an equal call count as another try.
         skipped = pending.child is None and pending.start.source is not None
         started_after = named.writer.tail
         try:
@@ -676,8 +702,7 @@ async def shielded(work: Coroutine[object, object, T], stopped: Callable[[], Non
     `stopped` is called after each cancellation, and raises if this holder may not continue.
     """
     task = asyncio.create_task(work)
-    # Retrieve an error that no caller may await any more, or asyncio logs it. The journal holds the outcome.
-    task.add_done_callback(lambda _: task.cancelled() or task.exception())
+    task.add_done_callback(discard_error)  # the caller may have left by then, and the journal holds the outcome
     cancelled: asyncio.CancelledError | None = None
     while not task.done():
         try:
