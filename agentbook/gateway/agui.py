@@ -50,7 +50,7 @@ _Events = Iterator[ui.BaseEvent]
 _FIRST_MESSAGE_LABEL = "first_message"
 """The label that stores the id of the run's first message."""
 
-_FINAL = ("differs", "ended")
+_PERMANENT_CONFLICTS = ("differs", "ended")
 """The conflicts that a repetition of the message cannot overcome."""
 
 _ID_PREFIX = "agentbook:"
@@ -68,7 +68,7 @@ async def run_agent(
     except ValidationError as error:
         raise RequestValidationError(error.errors()) from None
     # Clients treat a stream that simply ends as a finished answer.
-    request.scope[LAST_EVENT] = partial(_error, thread.run)
+    request.scope[LAST_EVENT] = partial(_error_event, thread.run)
     return EventStream(_encoded(thread.run, thread.events()))
 
 
@@ -76,15 +76,15 @@ class _Thread:
     """One request to a thread: what it delivers to the run, and the events of its response."""
 
     def __init__(self, book: Book, caller: Grant, agent: str, body: ui.RunAgentInput) -> None:
-        self.run = _run_of(body.thread_id)
+        self.run = _run_id_for(body.thread_id)
         self._book = book
         self._caller = caller
         self._agent = agent
         self._body = body
-        self._state: RunState | None = None
-        self._received: dict[str, object] = {}
-        self._sent: set[str] = set()
-        self._unread: list[str] = []
+        self._state: RunState | None = None  # None until the run exists
+        self._received: dict[str, object] = {}  # the content of each message that the run has, by id
+        self._sent: set[str] = set()  # the ids of the messages that this request has delivered
+        self._unread: list[str] = []  # the ids of those that it has skipped
         self._must_stop = _asks_to_stop(body.forwarded_props)
         self._open_questions: set[str] = set()
 
@@ -108,8 +108,10 @@ class _Thread:
             try:
                 await self._send(message, is_new=index >= first_new)
             except (Refused, AgentbookError, ValidationError) as error:
-                # Clients resend a refused message with every later request, which must not be refused for it.
-                if not _is_permanent(error) or (only_messages and message is messages[-1]):
+                # Clients resend the whole history, so one refused message would block the thread forever. It is
+                # skipped instead, unless delivering that message is the purpose of this request.
+                is_purpose = only_messages and message is messages[-1]
+                if is_purpose or not _is_permanent(error):
                     raise
                 self._unread.append(message.id)
 
@@ -146,13 +148,13 @@ class _Thread:
             return [item for item in state.pending if item.kind == "question" and not is_for_staff(item.schema_)]
         return [item for item in state.pending if item.kind in ("question", "approval")]
 
-    def _require(self, right: Right) -> None:
+    def _require_of_staff(self, right: Right) -> None:
         """Check a right of staff. Customers may start, continue and stop their own thread."""
         if not self._caller.is_customer:
             require(self._caller, right)
 
     async def _send(self, message: ui.UserMessage, *, is_new: bool) -> None:
-        sent = _input(message)
+        sent = _input_request(message)
         if is_new and self._state is None:
             await self._start(sent)
         if message.id in self._received:
@@ -163,7 +165,7 @@ class _Thread:
             if codec.plain(content) != recorded and not converted:
                 raise Refused(409, "differs", f"Message {message.id} was already sent with different content.")
         elif is_new:
-            self._require("talk")
+            self._require_of_staff("talk")
             if self._open_questions:  # the user has typed something else, which would wait behind the question
                 with suppress(OperationRejected):  # a workflow reads its messages when it chooses to
                     await self._stop()
@@ -173,7 +175,7 @@ class _Thread:
             self._unread.append(message.id)
 
     async def _start(self, first: bodies.InputRequest) -> None:
-        self._require("run")
+        self._require_of_staff("run")
         kinds = await run_in_threadpool(self._book.agents)
         is_agent = kinds.get(self._agent) == "agent"
         labels = {_FIRST_MESSAGE_LABEL: first.request_id}
@@ -183,54 +185,53 @@ class _Thread:
         try:
             await resources.start(self._book, wanted, typed=True)
         except OperationRejected as error:
-            if error.reason != "run_conflict":  # another tab was first, so this message is a follow-up
+            # After a conflict, another tab has started the run first, and this message becomes a follow-up.
+            if error.reason != "run_conflict":
                 raise
         await self._load()
         self._sent.add(first.request_id)
 
     async def _stop(self) -> None:
-        self._require("talk")
+        self._require_of_staff("talk")
         self._open_questions.clear()
         await resources.execute(self._book, self.run, operations.stop, by=self._caller.name)
 
     async def _answer(self, entry: ui.ResumeEntry) -> None:
-        self._require("talk")
+        self._require_of_staff("talk")
         id_ = entry.interrupt_id
         is_approval = id_.startswith(APPROVAL_PREFIX)
-        is_open = id_ in self._open_questions
-
-        async def answer(value: object, reason: str | None = None) -> None:
-            by = self._caller.name
-            await resources.execute(self._book, self.run, operations.answer, id_, value, by=by, reason=reason)
-
-        async def is_own_question() -> bool:
-            if is_approval:
-                return False
-            return is_open or await self._has_answered(id_)
-
         if entry.status != "resolved" and not is_approval:
-            self._must_stop |= is_open  # the call that asks cannot continue without an answer
-        elif self._caller.is_customer and not await is_own_question():
+            self._must_stop |= id_ in self._open_questions  # the call that asks cannot continue without an answer
+            return
+        if self._caller.is_customer and (is_approval or not await self._is_own_question(id_)):
             raise Refused(403, "forbidden", f"A chat token cannot answer {id_!r:.200}.")
-        elif not is_approval:
-            await answer(entry.payload)
+        if is_approval:
+            await self._decide_approval(entry)
+        else:
+            await resources.execute(self._book, self.run, operations.answer, id_, entry.payload, by=self._caller.name)
             self._open_questions.discard(id_)
-        elif entry.status == "resolved":
+
+    async def _decide_approval(self, entry: ui.ResumeEntry) -> None:
+        id_ = entry.interrupt_id
+        if entry.status == "resolved":
             payload = {"approved": entry.payload} if isinstance(entry.payload, bool) else entry.payload
             decided = bodies.ApprovalRequest.model_validate(payload)
             if decided.for_run:
-                self._require("run")
+                self._require_of_staff("run")
             decide = partial(operations.decide, by=self._caller.name, reason=decided.reason, for_run=decided.for_run)
             await resources.execute(self._book, self.run, decide, id_, decided.approved)
-        else:
-            # Cancelling is also a client's only way to dismiss an interrupt that was answered elsewhere.
-            try:
-                await answer(False)
-            except OperationRejected as error:
-                if error.reason not in ("ended", "already_answered", "answer_too_late"):
-                    raise
+            return
+        # Cancelling denies the call. It is also a client's only way to dismiss an approval that was decided elsewhere.
+        try:
+            await resources.execute(self._book, self.run, operations.answer, id_, False, by=self._caller.name)
+        except OperationRejected as error:
+            if error.reason not in ("ended", "already_answered", "answer_too_late"):
+                raise
 
-    async def _has_answered(self, question: str) -> bool:
+    async def _is_own_question(self, question: str) -> bool:
+        """Return True if the caller is asked this question, or has answered it and now repeats its request."""
+        if question in self._open_questions:
+            return True
         finding = inputs.find(self._book.core.connection, self.run, None, inputs.ANSWER + question)
         answer = await self._book.core.service.acall(finding)
         return answer is not None and answer.by == self._caller.name
@@ -261,6 +262,7 @@ class _Thread:
             yield list(chat.end(state))
             if self._decidable(state) or not state.pending or _halts(state):
                 break
+            # The run waits for a decision that this caller cannot make, such as an approval by staff.
             yield [ui.StepStartedEvent(step_name="waiting")]
             await self._book.core.service.acall(self._until_changed(state))
             yield [ui.StepFinishedEvent(step_name="waiting")]
@@ -308,7 +310,7 @@ def _is_permanent(error: Exception) -> bool:
     if isinstance(error, ValidationError):
         return True
     problem = problem_of(error)
-    return problem.status in (413, 422) or problem.code in _FINAL
+    return problem.status in (413, 422) or problem.code in _PERMANENT_CONFLICTS
 
 
 def _halts(state: RunState) -> list[Pending]:
@@ -319,7 +321,7 @@ def _asks_to_stop(props: object) -> bool:
     return isinstance(props, dict) and cast("dict[str, object]", props).get("stop") is True
 
 
-def _run_of(thread: str) -> str:
+def _run_id_for(thread: str) -> str:
     try:
         return check_run_id(thread)
     except ConfigError:
@@ -328,15 +330,15 @@ def _run_of(thread: str) -> str:
         return f"thread-{text_token(thread)}"
 
 
-def _input(message: ui.UserMessage) -> bodies.InputRequest:
-    parts = [message.content] if isinstance(message.content, str) else [_part(part) for part in message.content]
+def _input_request(message: ui.UserMessage) -> bodies.InputRequest:
+    parts = [message.content] if isinstance(message.content, str) else [_content_part(part) for part in message.content]
     if all(isinstance(part, str) and not part.strip() for part in parts):  # a provider's refusal would halt the run
         raise Refused(422, "empty_message", f"Message {message.id} is empty.")
     content = parts[0] if len(parts) == 1 else parts
     return bodies.InputRequest(request_id=message.id, mode="follow_up", content=content)
 
 
-def _part(part: ui.ContentPart) -> str | Image:
+def _content_part(part: ui.ContentPart) -> str | Image:
     match part:
         case ui.TextPart():
             return part.text
@@ -353,10 +355,10 @@ async def _encoded(run: str, batches: AsyncGenerator[list[ui.BaseEvent], None]) 
             async for batch in batches:
                 yield "".join(map(encode, batch)).encode()
     except Exception as error:  # noqa: BLE001 - logged, and reported as the last event
-        yield _error(run, error)
+        yield _error_event(run, error)
 
 
-def _error(run: str, error: Exception) -> bytes:
+def _error_event(run: str, error: Exception) -> bytes:
     problem = for_end_user(error, run)
     event = ui.RunErrorEvent(message=f"{problem.detail} {problem.hint}".strip(), code=problem.code)
     return EventEncoder().encode(event).encode()
@@ -384,7 +386,7 @@ class _Chat:
         """`sent` has the ids of the messages that this request has delivered."""
         self._prefix = f"{_ID_PREFIX}{run}:"
         self._messages = {message.id: message for message in messages}
-        self._held = set(self._messages)
+        self._in_request = set(self._messages)
         self._sent = set(sent)
         self._caller = caller
         self._is_agent = False
@@ -392,7 +394,7 @@ class _Chat:
         self._replies = 0
         self._last_text = ""
         self._requested: list[Any] = []
-        self._speaker: str | None = None
+        self._speaker: str | None = None  # the name in the `token` events of the reply that is being streamed
         self.call_ids: dict[str, str] = {}
 
     def remove(self, ids: list[str]) -> _Events:
@@ -406,7 +408,7 @@ class _Chat:
         self._is_agent = state.step.name == AGENT_STEP
         first = state.labels.get(_FIRST_MESSAGE_LABEL)
         if state.input is not None and (first or not self._caller.is_customer):
-            yield from self._user(first, "input", state.input)
+            yield from self._user_message(first, "input", state.input)
 
     def _is_for_customer(self, event: StreamEvent) -> bool:
         """Return True for the customer's own messages and the agent's own replies. Everything else is internal."""
@@ -432,22 +434,22 @@ class _Chat:
             case "model_ended":
                 yield from self._reply(value)
             case "stopped":
-                yield from self._settle(self._next_reply, as_text(value))
+                yield from self._set_reply_text(self._next_reply, as_text(value))
                 if value:
                     self._replies += 1
                 self.stopped = True
             case "model_failed" | "turn_started" if self._speaker is not None:
-                yield from self._settle(self._next_reply, "")
+                yield from self._set_reply_text(self._next_reply, "")
             case "step_ended" if self._speaker == event.name:
                 yield from self._stop_speaking()
             case "question" if key != event.key and run_of(key) == event.run:
                 self.call_ids[key] = call
             case "tool_started":
-                yield from self._call(call, event.name, to_json(value).decode())
+                yield from self._tool_call(call, event.name, to_json(value).decode())
             case "tool_ended":
                 yield from self._tool_result(call, event, value)
             case "input_placed":
-                yield from self._user(event.request_id, f"input:{event.request_id}", value)
+                yield from self._user_message(event.request_id, f"input:{event.request_id}", value)
             case _:
                 pass
 
@@ -456,7 +458,7 @@ class _Chat:
         text = reply.get("text")
         self._last_text = text if isinstance(text, str) else ""
         self._requested = cast("list[Any]", reply.get("tool_calls") or [])
-        yield from self._settle(self._next_reply, self._last_text)
+        yield from self._set_reply_text(self._next_reply, self._last_text)
         self._replies += 1
         self.stopped = False
 
@@ -470,30 +472,34 @@ class _Chat:
 
     def end(self, state: RunState) -> _Events:
         """Retract streamed text that was never recorded. Emit the calls to approve, and an output that is no reply."""
-        yield from self._settle(self._next_reply, "")
+        yield from self._set_reply_text(self._next_reply, "")
         for item in state.pending:
             call = self.call_ids.get(item.subject)
             if call is not None:
                 # Only the prompt names the tool. A step that needs an approval was not requested by the model.
                 name = re.split(r"[ (]", item.prompt.removeprefix("May "))[0]
                 if any(requested["name"] == name for requested in self._requested):
-                    yield from self._call(call, name, to_json(item.input).decode())
+                    yield from self._tool_call(call, name, to_json(item.input).decode())
                 else:
                     del self.call_ids[item.subject]
         if state.output is not None and state.output != self._last_text:
-            yield from self._settle(f"{self._prefix}output:{self._replies}", as_text(state.output))
+            yield from self._set_reply_text(f"{self._prefix}output:{self._replies}", as_text(state.output))
 
     @property
     def _next_reply(self) -> str:
         return f"{self._prefix}reply:{self._replies + 1}"
 
-    def _user(self, sent_as: str | None, name: str, content: object) -> _Events:
-        """Emit another client's message under a gateway id, or move a new one below the history that was missing."""
+    def _user_message(self, sent_as: str | None, name: str, content: object) -> _Events:
+        """Synchronize a user message that the run has read. `sent_as` is the id that its sender gave it.
+
+        Another client's message is added under an id of the gateway. A message of this request is already in the
+        client's list, and must move to its end if the response has since added history that the client lacked.
+        """
         if sent_as in self._sent:
             self._sent.remove(sent_as)
             # The first text of its reply can overtake the message's record.
             last = {id_: self._messages[id_] for id_ in (sent_as, self._next_reply) if id_ in self._messages}
-            if self._messages.keys() - self._held - last.keys():
+            if self._messages.keys() - self._in_request - last.keys():
                 yield from self.remove(list(last))  # a snapshot does not reorder the messages that a client has
                 self._messages |= last
                 yield self._snapshot()
@@ -501,12 +507,12 @@ class _Chat:
         id_ = self._prefix + name
         if sent_as not in self._messages and id_ not in self._messages:
             self._messages[id_] = ui.UserMessage(id=id_, content=as_text(content))
-            yield from _whole(id_, "user", as_text(content))
+            yield from _whole_message(id_, "user", as_text(content))
 
     def _preview(self, speaker: str, text: str) -> _Events:
         id_ = self._next_reply
         if self._speaker is None:
-            yield from self._settle(id_, "")
+            yield from self._set_reply_text(id_, "")
             self._speaker = speaker
             yield ui.TextMessageStartEvent(message_id=id_, role="assistant")
         message = self._assistant(id_)
@@ -518,7 +524,8 @@ class _Chat:
             self._speaker = None
             yield ui.TextMessageEndEvent(message_id=self._next_reply)
 
-    def _settle(self, id_: str, text: str) -> _Events:
+    def _set_reply_text(self, id_: str, text: str) -> _Events:
+        """Give a reply its final text: stream the missing rest, or send a snapshot if the streamed text was wrong."""
         message = self._assistant(id_)
         shown = message.content or ""
         message.content = text
@@ -533,9 +540,9 @@ class _Chat:
         if shown:
             yield self._snapshot()
         else:
-            yield from _whole(id_, "assistant", text)
+            yield from _whole_message(id_, "assistant", text)
 
-    def _call(self, id_: str, name: str, arguments: str) -> _Events:
+    def _tool_call(self, id_: str, name: str, arguments: str) -> _Events:
         message = self._assistant(f"{self._prefix}reply:{self._replies}")
         calls = message.tool_calls or []
         message.tool_calls = calls
@@ -560,7 +567,7 @@ class _Chat:
         return ui.MessagesSnapshotEvent(messages=[message.model_copy(deep=True) for message in self._messages.values()])
 
 
-def _whole(id_: str, role: Literal["user", "assistant"], text: str) -> _Events:
+def _whole_message(id_: str, role: Literal["user", "assistant"], text: str) -> _Events:
     yield ui.TextMessageStartEvent(message_id=id_, role=role)
     yield ui.TextMessageContentEvent(message_id=id_, delta=text)
     yield ui.TextMessageEndEvent(message_id=id_)

@@ -65,7 +65,8 @@ Position = Annotated[int, Field(ge=0)]
 Seconds = Annotated[float, Field(ge=0, le=LONGEST_SECONDS)]
 Mode = Literal["steer", "follow_up"]
 
-_VALUES = {"content", "output", "interrupted"}
+_VALUE_FIELDS = {"content", "output", "interrupted"}
+"""The fields of a checkpoint's message that hold a value."""
 
 
 class OutOfOrder(UsageError):
@@ -133,7 +134,7 @@ class CallResult(RemoteBody):
     model: Name | None = Field(default=None, description="For a model reply, the name of the model.")
 
     @model_validator(mode="after")
-    def _one(self) -> Self:
+    def _has_one_outcome(self) -> Self:
         if sum(field is not None for field in (self.output, self.error, self.interrupted)) > 1:
             raise ValueError("Set at most one of output, error and interrupted.")
         return self
@@ -232,27 +233,28 @@ TaskEnd = CompleteTask | ContinueTask | PauseTask | FailTask
 class RemoteTurn:
     """A remote worker's calls under one claim. Call one method at a time. Each may raise the journal's signals."""
 
-    def __init__(self, turn: Turn, journal: TurnJournal, since: int) -> None:
-        """Use `RemoteTurn.claim`. `since` is the sequence of the worker's first claim, via any gateway."""
+    def __init__(self, turn: Turn, journal: TurnJournal, first_claim: int) -> None:
+        """Use `RemoteTurn.claim`. `first_claim` is the sequence of the worker's first claim, via any gateway."""
         self._turn = turn
         self._journal = journal
-        self._since = since
+        self._first_claim = first_claim
         self._writer = journal.writer
         self._fold = journal.writer.fold
         self._calls = self._fold.attempt(turn.attempt).calls
-        self._moved = since != self._writer.claimed_at
-        self._made = len(self._calls) if self._moved else 0
+        # If the task has moved here from another gateway, only the journal knows which calls the worker has made.
+        self._has_moved = first_claim != self._writer.claimed_at
+        self._reached_position = len(self._calls) if self._has_moved else 0
         self._placement = Placement(turn.connection, self._writer)
         self._placed: dict[tuple[str, int], list[InputPlaced]] = {}
-        self._asked: dict[int, tuple[str, list[RequestPart]]] = {}
+        self._model_requests: dict[int, tuple[str, list[RequestPart]]] = {}
         self._started: dict[int, float] = {}
-        journal.runner.started.update(seq for seq in self._fold.intents if seq > since)
+        journal.runner.started.update(seq for seq in self._fold.intents if seq > first_claim)
 
     @classmethod
     async def claim(cls, turn: Turn) -> RemoteTurn:
         journal = await turn.journal()
         first = cast("Claim", journal.writer.fold.holder)
-        if first.in_place:
+        if first.in_place:  # the worker has claimed this task before, so that claim is its first
             start = (turn.task.request.accepted or 0) + 1
             records = await read_journal(turn.connection, turn.run, turn.task.place.step, start=start)
             earlier_claims = [record for record in records if isinstance(record, Claim) and record.seq < first.seq]
@@ -273,7 +275,7 @@ class RemoteTurn:
         self._seek(position, 1)
         past = replay_by_position.decide_model_call(self._fold, self._turn.attempt, position)
         if isinstance(past, replay_by_position.FailedBefore):
-            return Instruction(do="use", why="replayed", result=CallResult(error=_remote(past.record.error)))
+            return Instruction(do="use", why="replayed", result=CallResult(error=_remote_error(past.record.error)))
         if isinstance(past, replay_by_position.Recorded):
             reply = codec.plain(cast("ModelResponse", past.record).response)
             return Instruction(do="use", why="replayed", result=CallResult(output=reply))
@@ -282,15 +284,15 @@ class RemoteTurn:
         try:
             tally = await self._turn.budget.load(self._writer, self._turn.task.snapshot, None)
             with tally.request():
-                self._asked[position] = name, parts
+                self._model_requests[position] = name, parts
         except HaltSignal as used_up:
             raise await self._journal.block([used_up]) from None
         self._started[position] = time.perf_counter()
         if use is None:
             return Instruction(do="run")
-        error = None if use.error is None else _remote(error_info(use.error))
+        error = None if use.error is None else _remote_error(error_info(use.error))
         result = CallResult(output=cast("JsonValue", use.value), error=error)
-        await self._reply(position, result)
+        await self._record_reply(position, result)
         return Instruction(do="use", why="replayed", result=result)
 
     async def tools(self, first: int, calls: Sequence[_Call], *, concurrent: bool = False) -> list[Instruction]:
@@ -355,7 +357,7 @@ class RemoteTurn:
             intent = self._fold.intents[decision.intent].intent
         else:
             return decision
-        if intent is None or intent.source is not None or intent.seq < self._since:
+        if intent is None or intent.source is not None or intent.seq < self._first_claim:
             return decision
         return RunAgain(intent.key, intent.seq)
 
@@ -380,7 +382,7 @@ class RemoteTurn:
         else:
             why = "replayed"
         if result.error is not None:
-            return Instruction(do="use", why=why, result=CallResult(error=_remote(result.error)))
+            return Instruction(do="use", why=why, result=CallResult(error=_remote_error(result.error)))
         return Instruction(do="use", why=why, result=CallResult(output=codec.plain(result.output)))
 
     async def partial(self, position: int, index: int, output: JsonValue) -> None:
@@ -388,25 +390,26 @@ class RemoteTurn:
         if not isinstance(call, PastCall) or index > len(call.partial):
             raise OutOfOrder(f"Chunk {index} of call {position} is out of order. Number a tool's chunks 0, 1, 2 …")
         if index == len(call.partial):
-            piece = ToolPartial(intent=self._running(call), output=codec.encode(output, "output"))
+            piece = ToolPartial(intent=self._running_intent(call), output=codec.encode(output, "output"))
             await self._writer.append(piece, what="partial output")
 
     async def result(self, position: int, result: CallResult) -> None:
         """Record the result that the remote worker reports for a call. Only the first result is stored."""
         call = self._calls.get(position)
-        if call is None:
-            await self._reply(position, result)
+        if call is None:  # only a model call has no record before its result
+            await self._record_reply(position, result)
             return
         ended = call if isinstance(call, ModelResponse) else call.result
         if ended is None:
-            await self._tool_result(cast("PastCall", call), result)
-        elif ended.seq < self._since:
+            await self._record_tool_result(cast("PastCall", call), result)
+        elif ended.seq < self._first_claim:
             raise OutOfOrder(f"Call {position} has another worker's result. Ask about a call before you run it.")
 
-    async def _tool_result(self, call: PastCall, result: CallResult) -> None:
+    async def _record_tool_result(self, call: PastCall, result: CallResult) -> None:
         assert call.intent is not None
-        intent = call.intent.seq if result.interrupted and call.open else self._running(call)
-        fields: dict[str, object] = {"position": call.position, "intent": intent, "ms": self._ms(call.position)}
+        # Any worker may report that an open call was interrupted. Only the worker that runs a call knows more.
+        intent = call.intent.seq if result.interrupted and call.open else self._running_intent(call)
+        fields: dict[str, object] = {"position": call.position, "intent": intent, "ms": self._elapsed_ms(call.position)}
         cause = "" if result.error is None else f"{result.error.type}: {result.error.message}"
         if result.interrupted is not None:
             fields["interrupted"] = Interruption(partial=list(call.partial), cause=result.interrupted.cause)
@@ -420,23 +423,24 @@ class RemoteTurn:
         await append_result(self._writer, ToolResult.model_validate(fields), call.intent.name)
         failpoint("after_result", self._turn.iteration, call.intent.name)
 
-    def _running(self, call: PastCall) -> int:
+    def _running_intent(self, call: PastCall) -> int:
+        """Return the sequence of a call's intent. Raise `OutOfOrder` unless this worker may be running the call."""
         intent = call.intent
-        if intent is None or not call.open or (intent.replay == "unsafe" and intent.seq < self._since):
+        if intent is None or not call.open or (intent.replay == "unsafe" and intent.seq < self._first_claim):
             raise OutOfOrder(f"Call {call.position} is not running in this task. Ask about a call before you run it.")
         return intent.seq
 
-    async def _reply(self, position: int, result: CallResult) -> None:
+    async def _record_reply(self, position: int, result: CallResult) -> None:
         """Record a model reply. A model request writes no intent, so only this process knows that it started."""
-        if position not in self._started and not self._moved:
+        if position not in self._started and not self._has_moved:
             raise OutOfOrder(f"Call {position} has not started. Ask about a call before you run it.")
         self._seek(position, 1)
-        name, parts = self._asked.get(position, ("model", []))
+        name, parts = self._model_requests.get(position, ("model", []))
         name = result.model or name
-        ms = self._ms(position)
+        ms = self._elapsed_ms(position)
         request = self._fold.request_fields(parts)
         if result.error is not None:
-            if self._asked.pop(position, None):
+            if self._model_requests.pop(position, None):  # a repeated report of the error records nothing
                 error = error_info(result.error.raised)
                 await self._journal.request_failed(
                     FailedRequest(position=position, model=name, error=error, retriable=True, ms=ms, **request)
@@ -448,17 +452,17 @@ class RemoteTurn:
         fields |= request
         try:
             reject_truncated(reply, name)
-        except TruncatedReply as cut:
-            error = ErrorInfo(type="ModelError", message=str(cut))
+        except TruncatedReply as truncated:
+            error = ErrorInfo(type="ModelError", message=str(truncated))
             await self._writer.append(FailedRequest.model_validate({**fields, "error": error, "retriable": False}))
-            cause = f"{cut}\nFix the worker, then run `agentbook resume {self._turn.run}`."
+            cause = f"{truncated}\nFix the worker, then run `agentbook resume {self._turn.run}`."
             raise await self._journal.block([HaltSignal(self._turn.run, cause)]) from None
         record = ModelResponse.model_validate({**fields, "request": digest_of(parts)})
         failpoint("inside_model", self._turn.iteration, name)
         await self._writer.append(record, what=f"the response of {name}")
         failpoint("after_model", self._turn.iteration, name)
 
-    def _ms(self, position: int) -> float:
+    def _elapsed_ms(self, position: int) -> float:
         return ms_since(self._started[position]) if position in self._started else 0.0
 
     def _seek(self, position: int, count: int, *, concurrent: bool = False) -> None:
@@ -471,21 +475,21 @@ class RemoteTurn:
                     "1, 2 …, and send concurrent calls as one list."
                 )
         self._journal.positions.seek(position, count)
-        self._made = max(self._made, position + count)
+        self._reached_position = max(self._reached_position, position + count)
 
     async def records(self, start: int) -> tuple[list[Record], int]:
         """Return the records from `start` and the tail's sequence, for a worker that implements replay itself."""
         turn = self._turn
-        self._made = max(self._made, len(self._calls))
+        self._reached_position = max(self._reached_position, len(self._calls))  # it need not ask about these calls
         found = await read_journal(turn.connection, turn.run, turn.task.place.step, start=start)
         return [await filled(turn.connection, record) for record in found], self._writer.tail
 
     async def append(self, after: int, raw: RawRecord) -> Record:
         """Append a call's record directly after sequence `after`. Repeating the same request has no effect."""
-        if not await self._written_after(after) and self._since <= after <= self._writer.tail:
+        if not await self._written_after(after) and self._first_claim <= after <= self._writer.tail:
             await self._append(raw)
         written = await self._written_after(after)
-        if written and after >= self._since and self._is_same(raw, written[0]):
+        if written and after >= self._first_claim and self._is_same(raw, written[0]):
             return written[0]
         raise OperationRejected(
             f"This record cannot follow record {after}. Read the journal, which ends at {self._writer.tail}.",
@@ -511,7 +515,7 @@ class RemoteTurn:
         if isinstance(raw, RawPartial):
             await self.partial(call.position, len(call.partial), raw.output)
         else:
-            await self._tool_result(call, raw)
+            await self._record_tool_result(call, raw)
 
     def _is_same(self, raw: RawRecord, record: Record) -> bool:
         fields = raw.model_dump(include={"kind", "position", "intent", "name", "input", "output"})
@@ -521,9 +525,10 @@ class RemoteTurn:
         return codec.equal(sent, record.model_dump(include=set(fields)))
 
     async def end(self, end: TaskEnd) -> None:
+        """End the turn as the worker asks. If a queued input would end its wait at once, the run does not wait."""
         turn = self._turn
         if isinstance(end, CompleteTask | ContinueTask):
-            self._seek(min(self._made, len(self._calls)), 0)
+            self._seek(min(self._reached_position, len(self._calls)), 0)  # refuses if a call still lacks its result
             if "state" in end.model_fields_set:
                 turn.state.set(_with_values(end.state, codec.encode))
         match end:
@@ -543,7 +548,7 @@ class RemoteTurn:
                 await turn.halt(error.raised, f"{info.type}: {info.message}\n{advice}.", info)
             case PauseTask():
                 now = turn.connection.clock.now()
-                until = now if end.delay == 0 else end.until
+                until = now if end.delay == 0 else end.until  # `Turn.pause` refuses a delay of 0, but not a past time
                 try:
                     await turn.pause(end.delay, until, end.until_input)
                 except InputsQueued:
@@ -565,25 +570,26 @@ def _with_values(state: JsonValue, convert: Callable[[JsonValue], JsonValue]) ->
     def converted(message: JsonValue) -> JsonValue:
         if not isinstance(message, dict):
             return message
-        return message | {name: convert(message[name]) for name in message.keys() & _VALUES}
+        return message | {name: convert(message[name]) for name in message.keys() & _VALUE_FIELDS}
 
     return {**state, "messages": [converted(item) for item in messages]}
 
 
 def _is_duplicate(call: PastCall) -> bool:
+    """Return True if a call gets the outcome of another call with the same effect key."""
     source = call.intent.source if call.intent else None
     return source is not None and source.startswith("once ")
 
 
 def _prepared(call: _Call) -> PreparedCall:
-    return prepare_by_input(ToolCall(call.name, call.input, call.id), call.policy, _not_here)
+    return prepare_by_input(ToolCall(call.name, call.input, call.id), call.policy, _never_run_here)
 
 
-async def _not_here(call: ToolCall) -> object:
+async def _never_run_here(call: ToolCall) -> object:
     raise AssertionError(f"{call.name} is run by its remote worker")
 
 
-def _remote(error: ErrorInfo) -> RemoteError:
+def _remote_error(error: ErrorInfo) -> RemoteError:
     return RemoteError.model_construct(type=error.type, message=error.message)
 
 
