@@ -60,13 +60,17 @@ def story_of(history: History, refusals: Sequence[Moment] = (), since: int = 0) 
     fencing = deque(sorted(fences, key=_PLACE))
     remarks = deque(outline.remarks)
     story: list[Moment] = []
+    # Handovers, refused writes and remarks belong to no call. Each is inserted before the first row that follows it.
     for moment in outline.flattened():
         seq = moment.event.record.seq
         executed_at = seq
         if fencing and moment.call and seq < fencing[-1].place:
+            # A call keeps its first place when it runs again, but must follow the handover to the process that ran it.
             executed_at = ran_again_at(moment.history, moment.call) or seq
-        is_due = (fencing and fencing[0].place <= executed_at) or (remarks and _SEQ(remarks[0]) <= seq)
-        if is_due and (moment.under is None or _is_progress(moment)):
+        is_fence_due = bool(fencing) and fencing[0].place <= executed_at
+        is_remark_due = bool(remarks) and _SEQ(remarks[0]) <= seq
+        # Within a sub-agent, they wait for real work, and do not precede the records with which a holder resumes it.
+        if (is_fence_due or is_remark_due) and (moment.under is None or _is_progress(moment)):
             due = _until(fencing, executed_at) + _until(remarks, seq)
             story += _nested(sorted(due, key=_PLACE), moment.under)
         story.append(moment)

@@ -60,7 +60,7 @@ class LoopThread:
         self,
         name: str,
         loop: asyncio.AbstractEventLoop | None = None,
-        spared: Callable[[], Collection[asyncio.Task[Any]]] = tuple,
+        spared: Callable[[], Collection[asyncio.Task[Any]]] = lambda: (),
     ) -> None:
         """Start the thread. `spared` returns the tasks that must not be cancelled when the loop closes."""
         self.name = name

@@ -122,7 +122,7 @@ class CellThread:
     It ends when the cell is rerun or deleted, when the visitor's session ends, or at `stop`. Then it calls `on_end`.
     """
 
-    def __init__(self, on_end: Callable[[], object] = tuple) -> None:
+    def __init__(self, on_end: Callable[[], object] = lambda: None) -> None:
         self._on_end = on_end
         self._session = threading.current_thread()
         self._stopped = False
