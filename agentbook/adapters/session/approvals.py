@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import replace
-from functools import partial
 
 from agentbook.adapters import as_steps
 from agentbook.adapters.as_steps import as_tool, intercepted, stored_result
 from agentbook.adapters.calls import (
     AdapterCall,
     AdapterResult,
+    returning,
 )
 from agentbook.adapters.session import repetitions
 from agentbook.adapters.session.requests import ModelRequests
@@ -97,7 +96,7 @@ class SessionApprovals:
             denial = await self._ask_to_restart(name, call)
         if denial is not None and not self._run.checks.ended:
             result = stored_result(AdapterResult(error=ToolError("Denied", denial)))
-            work = as_tool(self._run, call, partial(asyncio.sleep, 0, result))
+            work = as_tool(self._run, call, returning(result))
             await self._steps.perform(f"{name}/denied", work, decision=as_steps.YES)
         self._denials[name] = denial
         return denial

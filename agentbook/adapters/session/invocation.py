@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from functools import partial
 
@@ -10,6 +9,7 @@ from agentbook.adapters import as_steps
 from agentbook.adapters.as_steps import count_in, named_step
 from agentbook.adapters.calls import (
     digest,
+    returning,
 )
 from agentbook.adapters.session.steps import SessionSteps
 from agentbook.base.errors import (
@@ -46,14 +46,14 @@ class Invocation:
             if not is_allowed and any(step.asked == as_steps.OWN and step.marker is None for step in steps):
                 raise OperationRejected(as_steps.OTHER_PROMPT.format(run=self._run.id), "run_conflict")
             role = Role(kind="prompt" if prompt else "internal", agent=self._agent)
-            return named_step(as_steps.OWN, fingerprint, WithRole(partial(asyncio.sleep, 0, prompt), role))
+            return named_step(as_steps.OWN, fingerprint, WithRole(returning(prompt), role))
 
         name, _ = await self._steps.perform_call(step)
         return name
 
     async def begin_started(self, prompt: str) -> str:
         """Begin an answer of a started agent. Its turn identifies it: messages may be withdrawn or joined by others."""
-        work = WithRole(partial(asyncio.sleep, 0, prompt), Role(kind="internal", agent=self._agent))
+        work = WithRole(returning(prompt), Role(kind="internal", agent=self._agent))
         identity = digest([self._run.place.iteration, count_in(self._run, self._agent)])
         name, _ = await self._steps.perform_call(partial(named_step, self._agent[:64], identity, work))
         return name

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from functools import partial
 from typing import NamedTuple
 
 from agentbook.adapters import as_steps
-from agentbook.adapters.calls import AdapterCall, AdapterResult, digest
+from agentbook.adapters.calls import AdapterCall, AdapterResult, digest, returning
 from agentbook.adapters.session.steps import SessionSteps, Work
 from agentbook.adapters.session.tools import SessionTools
 from agentbook.agents.worker.event_loops import within_run
@@ -93,7 +92,7 @@ class Rereads:
             fresh = codec.digest(self._steps.redactor.value(codec.encode(stored)))
             result = as_steps.loaded_result(stored)
             fails = result.error is not None
-            repeat = partial(asyncio.sleep, 0, result)
+            repeat = returning(result)
         except NotStarted:
             raise
         except Exception as error:  # noqa: BLE001 - user code. It is reported, or raised by `repeat`

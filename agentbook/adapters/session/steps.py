@@ -15,6 +15,7 @@ from agentbook.adapters.calls import (
     AdapterCall,
     digest,
     on_loop,
+    returning,
 )
 from agentbook.adapters.waits import UserWaits
 from agentbook.base.errors import (
@@ -186,7 +187,7 @@ class SessionSteps:
         return cast("T", await self.perform(name, WithRole(work, role), made_by=made_by))
 
     async def record(self, name: str, value: T) -> T:
-        return await self.safe_step(name, partial(asyncio.sleep, 0, value), operation="")
+        return await self.safe_step(name, returning(value), operation="")
 
     async def ask(self, id_: str, prompt: str, schema: object, **approval: Any) -> Answer:
         """Wait for the answer to a question. If the caller holds the run, prompt its user meanwhile."""

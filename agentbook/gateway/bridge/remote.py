@@ -374,7 +374,7 @@ class RemoteTasks:
             if intent.position == position and intent.replay == "unsafe" and intent.seq not in known:
                 place = Place(task.run, task.step, task.iteration, task.attempt)
                 ended = Writer(self._connection, place, intent.claim, Fold(), deadline=0, redactor=self._loops.redactor)
-                late = LateResult(intent, output, ended, bool)
+                late = LateResult(intent, output, ended, in_flight=lambda: False)
                 record_late_result(self._connection, asyncio.get_running_loop(), late)
 
     async def end(self, ticket: Ticket, end: TaskEnd) -> None:
