@@ -12,7 +12,7 @@ from contextvars import ContextVar
 TYPE_CHECKING = False  # every `import agentbook` loads this module, so avoid importing `typing` and `logging`
 if TYPE_CHECKING:
     import logging
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
     from contextlib import AbstractContextManager
     from weakref import WeakMethod
 
@@ -237,3 +237,9 @@ def _quoted(word: str) -> str:
     import shlex  # imported lazily to keep `import agentbook` fast
 
     return shlex.quote(word)
+
+
+def first_few(names: Sequence[str], most: int) -> str:
+    """List up to `most` names, and count the others: ``a, b and 3 more``."""
+    listed = ", ".join(names[:most])
+    return listed if len(names) <= most else f"{listed} and {len(names) - most} more"

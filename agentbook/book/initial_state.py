@@ -10,6 +10,7 @@ from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.agents import RemoteAgent, initial_values_of
 from agentbook.agents.authoring.tools import Tool
 from agentbook.base.errors import ConfigError
+from agentbook.base.notices import first_few
 from agentbook.base.state import folders
 from agentbook.base.state.values import Packed, Pickler, Values, digest_of, links_among, pack
 from agentbook.durable.journal import state_store, trust
@@ -110,9 +111,7 @@ class InitialState:
         names = [name for name in changed if name in self._packed and name not in folders.INTERNAL]
         if not names:
             return
-        listed = ", ".join(names[:_MOST_NAMED])
-        if len(names) > _MOST_NAMED:
-            listed += f" and {len(names) - _MOST_NAMED} more"
+        listed = first_few(names, _MOST_NAMED)
         warn(f"Run {run} keeps its own state, and does not use your changed {listed}. To use that, {advice}.")
 
     async def _other_names(self, connection: Connection, run: RunSnapshot) -> list[str]:

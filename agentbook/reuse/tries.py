@@ -19,7 +19,7 @@ from pydantic import JsonValue
 from agentbook.agents.authoring import BaseAgent
 from agentbook.base import codec
 from agentbook.base.ids import try_number
-from agentbook.base.notices import notify
+from agentbook.base.notices import first_few, notify
 from agentbook.base.state.folders import KERNEL
 from agentbook.durable.calls.gate import AskApproval, Decision, NewCall, NewStep, Reread, Use, refuse_new_call
 from agentbook.durable.calls.rereads import RESULT, VARYING, why_kept
@@ -289,10 +289,7 @@ class TryInterceptor(Copier):
         guarding = (earlier for earlier in repeats if earlier.guards and earlier.source not in self._dismissed)
         labels = list(dict.fromkeys(earlier.label for earlier in guarding))[::-1]  # the newest first
         if labels:
-            shown = ", ".join(labels[:_MOST_SHOWN])
-            if len(labels) > _MOST_SHOWN:
-                shown += f" and {len(labels) - _MOST_SHOWN} more"
-            reason = already_called(shown)
+            reason = already_called(first_few(labels, _MOST_SHOWN))
             if about_pretending is not None:
                 reason += f" {about_pretending.reason}"
             elif call.kind != "model" and not self._root.batch:

@@ -16,7 +16,7 @@ from agentbook.agents.python_tool.messages import CodeRequest, Manifest, Reply
 from agentbook.agents.python_tool.processes import KernelProcess, in_thread
 from agentbook.base import codec
 from agentbook.base.errors import ToolError, UsageError
-from agentbook.base.notices import UNCHANGED, restart_notice, with_remarks
+from agentbook.base.notices import UNCHANGED, first_few, restart_notice, with_remarks
 from agentbook.base.state import folders
 from agentbook.base.state.links import names_in
 from agentbook.base.state.values import Objects, Packed, StoredValue, pack, parts_of, unpack, unpack_links
@@ -84,8 +84,9 @@ async def execute(code: str, seconds: float | None, env: Sequence[str]) -> str:
     transcript = _for_the_user(outcome.printed, reply, notes)
     remarks = [_HIDDEN_OUTPUT] if reply.has_hidden_output else []
     if outcome.gone is not None:
-        notes.append(restart_notice(_listed(outcome.gone)))
-        remarks.append(_RESTARTED + (f" Also gone: {_listed(outcome.gone)}." if outcome.gone else ""))
+        gone = first_few(outcome.gone, _MOST_NAMED)
+        notes.append(restart_notice(gone))
+        remarks.append(_RESTARTED + (f" Also gone: {gone}." if outcome.gone else ""))
     if reply.error is not None:
         remarks += _advice_on_files(*reply.error, scope.values)
     output = CallOutput.current()
@@ -287,15 +288,8 @@ def _summary(before: Mapping[str, StoredValue], outcome: _Outcome) -> str:
         "Changed": [name for name in packed if name in before and packed[name].sha256 != before[name].sha256],
         "Deleted": [name for name in before if name in changes and name not in packed and name not in unstored],
     }
-    sentences = [f"{verb}: {_listed(sorted(names))}." for verb, names in groups.items() if names]
+    sentences = [f"{verb}: {first_few(sorted(names), _MOST_NAMED)}." for verb, names in groups.items() if names]
     return f"[{' '.join(sentences)}]" if sentences else ""
-
-
-def _listed(names: list[str]) -> str:
-    text = ", ".join(names[:_MOST_NAMED])
-    if len(names) > _MOST_NAMED:
-        text += f" and {len(names) - _MOST_NAMED} more"
-    return text
 
 
 def _shortened(text: str, limit: int, redactor: Redactor) -> str:
