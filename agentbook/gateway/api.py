@@ -10,13 +10,14 @@ from fastapi import APIRouter, Depends, Path, Query, Response
 from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import PlainTextResponse
 
-from agentbook.base.errors import RunEnded
+from agentbook.base.errors import ConfigError, RunEnded, UsageError
 from agentbook.book import Run
 from agentbook.book.commands import operations
 from agentbook.book.commands.options import ResumeFilters
 from agentbook.book.commands.typed_answers import TypedText
 from agentbook.book.monitoring import metrics
 from agentbook.book.reading.export import exported
+from agentbook.durable.runs.filters import RunFilter
 from agentbook.durable.runs.snapshots import Status
 from agentbook.gateway import bodies, resources, tokens
 from agentbook.gateway.authorization import PUBLIC, MayRead, MayRun, MayTalk, TheBook, one_per_app, require
@@ -93,18 +94,12 @@ async def list_runs(
     ] = None,
 ) -> bodies.RunPage:
     """List runs, newest first. New runs do not shift the pages."""
-    return await resources.runs(
-        book,
-        status=status,
-        agent=agent,
-        label=label,
-        batch=batch,
-        since=since,
-        until=until,
-        limit=limit,
-        after=after,
-        only=caller.run,
-    )
+    now = book.core.connection.clock.now()
+    try:
+        wanted = RunFilter.of(now, status=status, label=label, agent=agent, batch=batch, since=since, until=until)
+    except UsageError as error:
+        raise ConfigError(str(error)) from error  # an invalid request, not a conflict
+    return await resources.runs(book, wanted, limit, after, only=caller.run)
 
 
 @router.post("/resume-all", tags=["runs"])

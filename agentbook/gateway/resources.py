@@ -15,7 +15,7 @@ from fastapi.concurrency import run_in_threadpool
 
 from agentbook.agents.authoring import WorkflowFunction
 from agentbook.base import codec
-from agentbook.base.errors import ConfigError, InvalidInput, NotFound, RunNotFound, UsageError
+from agentbook.base.errors import InvalidInput, NotFound, RunNotFound
 from agentbook.base.ids import check_any_run_id, root_of
 from agentbook.book import Book, Input, Run
 from agentbook.book.commands import operations
@@ -157,31 +157,13 @@ def _summary(info: outcome.RunInfo) -> dict[str, Any]:
     return asdict(info) | {"run_id": info.id, "labels": dict(info.labels)}
 
 
-async def runs(
-    book: Book,
-    *,
-    status: str | None = None,
-    agent: str | None = None,
-    label: str | None = None,
-    batch: str | None = None,
-    since: str | None = None,
-    until: str | None = None,
-    limit: int = 50,
-    after: str | None = None,
-    only: str | None = None,
-) -> RunPage:
-    """Return a page of runs. If `only` is a run id, all other runs are excluded."""
-    connection = book.core.connection
-    now = connection.clock.now()
-    try:
-        wanted = RunFilter.of(now, status=status, label=label, agent=agent, batch=batch, since=since, until=until)
-    except UsageError as error:
-        raise ConfigError(str(error)) from error  # an invalid request, not a conflict
+async def runs(book: Book, wanted: RunFilter, limit: int, after: str | None, only: str | None) -> RunPage:
+    """Return the page of runs that follows the cursor `after`. If `only` is a run id, all other runs are excluded."""
     if after is not None:
         created, _, run = after.partition("_")
         wanted = replace(wanted, after=(created, run))
     if only is None:
-        found = await book.core.service.acall(listed(connection, wanted, limit))
+        found = await book.core.service.acall(listed(book.core.connection, wanted, limit))
     else:
         found = await book.core.service.acall(_listed_alone(book, only, wanted))
     page = [bodies.RunSummary(**_summary(info)) for info in found]

@@ -36,10 +36,10 @@ Chunks = AsyncGenerator[bytes, None]
 
 # Client generators read this as the schema of the whole body, validators as that of each event.
 _STREAM = {"type": ["string", "object"]}
-EVENTS: dict[int | str, dict[str, Any]] = {
-    200: {"description": "Server-sent events.", "content": {"text/event-stream": {"schema": _STREAM}}}
+_RESUMABLE: dict[int | str, dict[str, Any]] = {
+    200: {"description": "Server-sent events.", "content": {"text/event-stream": {"schema": _STREAM}}},
+    204: {"description": "The run has ended, and nothing is left to read."},
 }
-_RESUMABLE = EVENTS | {204: {"description": "The run has ended, and nothing is left to read."}}
 _JOURNAL = "/runs/{run}/steps/{step}/journal"
 _LAST_ID = "The id of the last event that was received."
 _FIELDS = [field.name for field in fields(StreamEvent)]

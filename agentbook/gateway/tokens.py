@@ -6,7 +6,6 @@ backups, because a restore must not revive a revoked token.
 
 from __future__ import annotations
 
-import asyncio
 import math
 import re
 import secrets
@@ -16,6 +15,7 @@ from typing import Literal
 
 from pydantic import BaseModel
 
+from agentbook.base.concurrency import nap
 from agentbook.base.errors import ConfigError
 from agentbook.base.ids import check_name, check_run_id, root_of, text_token
 from agentbook.jetstream.client.connection import Connection
@@ -112,9 +112,7 @@ async def verify(connection: Connection, token: str) -> Grant | None:
 async def until_invalid(connection: Connection, token: str) -> None:
     async with connection.notices(connection.names.revoked()) as revoked:
         while grant := await verify(connection, token):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(min(_seconds_left(connection, grant), _RECHECK_SECONDS)):
-                    await revoked.wait()
+            await nap(revoked, min(_seconds_left(connection, grant), _RECHECK_SECONDS))
             revoked.clear()
 
 

@@ -159,10 +159,11 @@ class RemoteDelivery(TaskDelivery):
         self._requests.put_nowait((work, answer))
         return answer
 
-    async def claimed(self) -> RemoteTurn:
+    async def with_claim(self, work: Callable[[RemoteTurn], Awaitable[T]]) -> T:
+        """Serve a request that needs the journal. The first such request claims it."""
         if self._remote_turn is None:
             self._remote_turn = await RemoteTurn.claim(self.turn)
-        return self._remote_turn
+        return await work(self._remote_turn)
 
     async def fold(self) -> Fold:
         if self.turn.claim.id is not None:
@@ -349,15 +350,13 @@ class RemoteTasks:
                 raise over
         raise JournalUnavailable("Cannot claim the task's journal right now. Send the same request again.")
 
+    async def do_with_claim(self, ticket: Ticket, work: Callable[[RemoteTurn], Awaitable[T]]) -> T:
+        return await self.do(ticket, lambda delivery: delivery.with_claim(work))
+
     async def result(self, ticket: Ticket, position: int, result: CallResult) -> None:
         """Record a call's result. If the task is over, an unsafe call's output is recorded as a late result."""
-
-        async def work(delivery: RemoteDelivery) -> None:
-            turn = await delivery.claimed()
-            await turn.result(position, result)
-
         try:
-            await self.do(ticket, work)
+            await self.do_with_claim(ticket, lambda turn: turn.result(position, result))
         except TaskOver as over:
             if over.why != "fenced" and result.error is None and result.interrupted is None:
                 await self._record_late(ticket, position, result.output)
@@ -379,13 +378,8 @@ class RemoteTasks:
 
     async def end(self, ticket: Ticket, end: TaskEnd) -> None:
         """End a task. Repeating the same request has no effect. Raises the same errors as `do`."""
-
-        async def work(delivery: RemoteDelivery) -> None:
-            turn = await delivery.claimed()
-            await turn.end(end)
-
         try:
-            await self.do(ticket, work)
+            await self.do_with_claim(ticket, lambda turn: turn.end(end))
         except TaskOver as over:
             if over.last is None or not await self._is_repeat(end, over.last):
                 raise

@@ -187,11 +187,7 @@ class HeldTask:
         return await self.bridge.answer(self.bridge.tasks.do(self.ticket, work))
 
     async def claiming(self, work: Callable[[RemoteTurn], Awaitable[T]]) -> T:
-        async def claimed(delivery: RemoteDelivery) -> T:
-            turn = await delivery.claimed()
-            return await work(turn)
-
-        return await self.do(claimed)
+        return await self.bridge.answer(self.bridge.tasks.do_with_claim(self.ticket, work))
 
     async def end(self, end: TaskEnd) -> None:
         await self.bridge.answer(self.bridge.tasks.end(self.ticket, end))
