@@ -40,7 +40,7 @@ from agentbook.models.default_clients import dialect_key
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.reuse import originals
 from agentbook.reuse.call_code import TurnCode, is_edited
-from agentbook.reuse.copying import DIVERGED, WAITS, Copier, use_of
+from agentbook.reuse.copying import DIVERGED, WAITS, Copier, copied_message, use_of
 from agentbook.reuse.dry_run import DryRun
 from agentbook.reuse.forks import pretended_in
 from agentbook.reuse.originals import OriginalCall, journal_of, place_of
@@ -336,8 +336,7 @@ class _CheckInterceptor(Copier):
         if not (is_own or self._is_read_with_answer(where)):
             return super().inputs(where, diverged=True)
         self._check.has_reached_exchange |= is_own
-        messages: list[Any] = [original.calls[index].value for index in indexes]
-        return [{**message, "content": codec.Encoded(message["content"])} for message in messages]
+        return [copied_message(original.calls[index].value) for index in indexes]
 
     def _is_read_with_answer(self, where: str) -> bool:
         """Return True where an `Agent` has read the next cell's queued message, in the turn of its answer."""

@@ -87,13 +87,9 @@ class Copier:
         """Return the messages that the original read at a place: before the point, or until a model is asked again."""
         original = self._original
         last = len(original.calls) if not original.path and not diverged else original.point
-        messages: list[dict[str, Any]] = []
-        for index in original.by_signature.get(("input", self._journal, where), ()):
-            call = original.calls[index]
-            if index <= last and call.state != "open":
-                message = cast("Any", call.value)
-                messages.append({**message, "content": codec.Encoded(message["content"])})
-        return messages
+        indexes = original.by_signature.get(("input", self._journal, where), ())
+        calls = [original.calls[index] for index in indexes if index <= last]
+        return [copied_message(call.value) for call in calls if call.state != "open"]
 
     def steps_from(self, key: str) -> dict[str, OriginalCall]:
         """Return the original's steps whose keys in this run would start with `key`, by the rest of their keys."""
@@ -242,6 +238,11 @@ class Copier:
 
     def _is_own(self, index: int) -> bool:
         return self._original.calls[index].place.startswith(self._journal)
+
+
+def copied_message(message: Any) -> dict[str, Any]:
+    """Return a recorded message with its content marked as serialized, so that it is not serialized twice."""
+    return {**message, "content": codec.Encoded(message["content"])}
 
 
 def use_of(found: OriginalCall) -> Use:

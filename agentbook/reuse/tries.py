@@ -17,7 +17,6 @@ from typing import Any
 from pydantic import JsonValue
 
 from agentbook.agents.authoring import BaseAgent
-from agentbook.base import codec
 from agentbook.base.ids import try_number
 from agentbook.base.notices import first_few, notify
 from agentbook.base.state.folders import KERNEL
@@ -28,7 +27,7 @@ from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.reuse.call_code import DATA, TurnCode, is_edited
-from agentbook.reuse.copying import DIVERGED, WAITS, Copier, use_of
+from agentbook.reuse.copying import DIVERGED, WAITS, Copier, copied_message, use_of
 from agentbook.reuse.earlier_effects import EarlierEffect, NewEffect, decide_effect
 from agentbook.reuse.forks import pretended_in
 from agentbook.reuse.originals import OriginalCall, Signature, journal_of, place_of
@@ -123,8 +122,7 @@ class TryInterceptor(Copier):
         if self._is_stopped():
             return []  # a steer would resume the stopped answer
         after = self._progress.last_reply.get(self._prefix, self._prefix)
-        typed = self._ledger.messages_after.get(after, ())
-        return [{**message, "content": codec.Encoded(message["content"])} for message in typed]
+        return [copied_message(message) for message in self._ledger.messages_after.get(after, ())]
 
     def _is_stopped(self) -> bool:
         """Return True once the user has stopped this try. A stop that it has copied does not count."""
