@@ -270,12 +270,12 @@ def table(found: list[RunInfo], width: int | None, now: datetime) -> list[str]:
     taken = sum(widths) + 2 * len(widths)
     lines: list[str] = []
     for row, (waiting, cause) in zip(rows, tails, strict=True):
-        identity = "  ".join(_padded(cell, size) for cell, size in zip(row, widths, strict=True)).rstrip()
+        identity = "  ".join(set_cell_size(cell, size) for cell, size in zip(row, widths, strict=True)).rstrip()
         if width is None or width - taken >= waits + _MIN_CAUSE_WIDTH:
-            tail = f"{_padded(waiting, waits)}  {cause}".rstrip()
+            tail = f"{set_cell_size(waiting, waits)}  {cause}".rstrip()
             if width is not None:
                 tail = _truncate(tail, width - taken)
-            line = _padded(identity, taken) + tail
+            line = set_cell_size(identity, taken) + tail
             lines.append(line.rstrip())
         else:
             lines.append(identity)
@@ -295,10 +295,6 @@ def _identity(info: RunInfo, now: datetime, *, raw: bool) -> tuple[str, ...]:
 def _line(text: str | None) -> str:
     first_line = (text or "").partition("\n")[0]
     return printable(" ".join(first_line.split()))
-
-
-def _padded(text: str, width: int) -> str:
-    return text + " " * (width - cell_len(text))
 
 
 def _truncate(text: str, width: int) -> str:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import base64
 import importlib
 import json
 import os
-import pickle
 import sys
 import threading
 from functools import partial
@@ -22,6 +20,7 @@ from agentbook.book import open as open_book
 from agentbook.book.runtime.notebook_origin import acting_for
 from agentbook.book.starting import Starter, check_startable
 from agentbook.crashlab.faults import Fault, install
+from agentbook.crashlab.pickling import unpickled
 from agentbook.crashlab.trial_worker import user_function
 from agentbook.durable.journal.records import TERMINAL
 from agentbook.durable.runs.snapshots import Origin, Try
@@ -50,7 +49,7 @@ def _work(config: dict[str, Any]) -> None:
     sys.path[:] = config["path"]
     served = [_load(reference) for reference in config["serves"]]
     settings = Settings(**config["settings"])
-    record = pickle.loads(base64.b64decode(config["recording"]))  # noqa: S301 - from the parent's pipe
+    record = unpickled(config["recording"])
     if record:
         record()
     triggered = None if config["fault"] is None else install(Fault(**config["fault"]))
@@ -64,7 +63,7 @@ def _work(config: dict[str, Any]) -> None:
         if config["start"] is not None:
             as_try = None if config["as_try"] is None else Try.model_validate(config["as_try"])
             modes = {"conversation": config["conversation"], "saga": config["saga"], "as_try": as_try}
-            state = config["state"] and pickle.loads(base64.b64decode(config["state"]))  # noqa: S301
+            state = config["state"] and unpickled(config["state"])
             run_id, is_new = Starter(book.core).start(
                 served[0], config["input"], config["start"], None, None, modes, detached=False, state=state
             )
@@ -106,8 +105,7 @@ def _load(reference: dict[str, str]) -> Runnable:
         module, _, name = reference["place"].partition(":")
         found = getattr(importlib.import_module(module), name)
     else:
-        # Only the parent can write to the pipe that this came from.
-        found = pickle.loads(base64.b64decode(reference["value"]))  # noqa: S301
+        found = unpickled(reference["value"])
     return check_startable(found)
 
 

@@ -68,6 +68,11 @@ def pickled(value: object, name: str) -> str:
     return base64.b64encode(file.getvalue()).decode()
 
 
+def unpickled(text: str) -> Any:
+    """Load what `pickled` has returned. Use it only for text from the pipe that only the parent can write to."""
+    return pickle.loads(base64.b64decode(text))  # noqa: S301
+
+
 def _reduce(value: object) -> object:
     for kind in type(value).__mro__:
         package = kind.__module__.partition(".")[0]

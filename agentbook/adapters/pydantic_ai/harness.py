@@ -93,9 +93,13 @@ def only_reads(params: durable_exec.WorkspaceCallParams) -> bool:
     return params.call.method in _WORKSPACE_READS
 
 
+def function_schema_of(tool: object) -> Any:
+    """Return the `FunctionSchema` of a function tool, whose `call_func` is a method of that. None for other tools."""
+    return getattr(getattr(tool, "call_func", None), "__self__", None)
+
+
 def _function_of(tool: object) -> Any:
-    schema = getattr(getattr(tool, "call_func", None), "__self__", None)
-    return getattr(schema, "function", None)
+    return getattr(function_schema_of(tool), "function", None)
 
 
 def planning_of(ctx: RunContext[Any], tool: object) -> Any:

@@ -26,7 +26,7 @@ import agentbook
 from agentbook import OutcomeUnknown, ToolCall, ToolError
 from agentbook.adapters import api
 from agentbook.adapters.api import AdapterCall, AdapterResult, RunningCall, as_json
-from agentbook.adapters.pydantic_ai.harness import with_known_options
+from agentbook.adapters.pydantic_ai.harness import function_schema_of, with_known_options
 from agentbook.adapters.pydantic_ai.lost_types import is_table_or_picture, typed_fields
 from agentbook.adapters.pydantic_ai.messages import FILES, plain_images, restore_plain_images
 from agentbook.models.interop import content_of
@@ -117,8 +117,7 @@ def with_key_arguments(call: AdapterCall, params: Any) -> AdapterCall:
         return call
     declared = api.properties_of(call.parameters)
     # The schema of a tool whose only parameter is a model shows that model's fields instead.
-    call_func = getattr(getattr(params, "tool", None), "call_func", None)
-    function_schema = getattr(call_func, "__self__", None)
+    function_schema = function_schema_of(getattr(params, "tool", None))
     if getattr(function_schema, "single_arg_name", None):
         declared = dict.fromkeys(params.tool_args)
     api.check_once(call.policy.once, declared or None, call.name)
@@ -134,7 +133,7 @@ def _watched(tool: Any, running: RunningCall) -> Any:
     """Wrap a function tool to report a result that arrives after it was cancelled."""
     call = tool.call_func
     returned = Future[Any]()
-    schema: Any = getattr(call, "__self__", None)
+    schema = function_schema_of(tool)
     if not tool.is_async and hasattr(schema, "function"):
         function = schema.function
 
@@ -198,7 +197,7 @@ def declared_tools(toolsets: Iterable[object]) -> list[agentbook.Tool[..., objec
 
 def _with_declared_options(tool: Any) -> Any:
     """Let the step apply the options of an `agentbook.Tool`, and call its plain function."""
-    schema: Any = getattr(getattr(tool, "call_func", None), "__self__", None)
+    schema = function_schema_of(tool)
     declared: Any = getattr(schema, "function", None)
     if not issubclass(type(declared), agentbook.Tool):
         return tool
