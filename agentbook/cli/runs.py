@@ -12,13 +12,7 @@ import typer
 from rich.cells import cell_len, set_cell_size
 from rich.progress import track
 
-from agentbook.base.errors import (
-    FormatVersion,
-    JournalError,
-    JournalTruncated,
-    JournalUnavailable,
-    UsageError,
-)
+from agentbook.base.errors import FormatVersion, JournalError, JournalTruncated, JournalUnavailable, UsageError
 from agentbook.base.notices import one_message, printable
 from agentbook.base.times import parse_duration
 from agentbook.base.value_lines import lines_of
@@ -31,17 +25,7 @@ from agentbook.book.listings import DEFAULT_LIMIT
 from agentbook.book.run import execute, next_steps
 from agentbook.book.tries import newest_try
 from agentbook.book.waiting.waiting_reasons import for_this_book
-from agentbook.cli.output import (
-    BAD_NEWS,
-    AsJson,
-    RunId,
-    as_json,
-    bad_news,
-    console,
-    say,
-    say_lines,
-    short_duration,
-)
+from agentbook.cli.output import BAD_NEWS, AsJson, RunId, as_json, bad_news, console, say, say_lines, short_duration
 from agentbook.durable.journal.records import Commit, Pause, Record
 from agentbook.durable.runs import storage
 from agentbook.views.graph.formats import Direction, Format

@@ -26,17 +26,7 @@ from agentbook.book import open as open_book
 from agentbook.book.lifecycle import lingering
 from agentbook.book.runtime.code_loading import load_source
 from agentbook.book.waiting import breakpoints
-from agentbook.cli.output import (
-    BAD_NEWS,
-    NOT_DONE,
-    Folder,
-    Url,
-    fail,
-    log_to_stderr,
-    say,
-    settings_for,
-    url_for,
-)
+from agentbook.cli.output import BAD_NEWS, NOT_DONE, Folder, Url, fail, log_to_stderr, say, settings_for, url_for
 from agentbook.views.words import plural
 
 _HOOK_VARIABLES = ("WEBHOOK_URL", "WEBHOOK_SECRET", "HOOK")

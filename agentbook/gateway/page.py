@@ -24,12 +24,7 @@ from agentbook.book import Book
 from agentbook.book.live.book_follower import LiveRuns
 from agentbook.book.live.chat_actions import act, act_on_book
 from agentbook.book.live.fork_actions import compare_with_other, edit_or_fork
-from agentbook.book.live.presenters import (
-    CardPresenter,
-    DashboardPresenter,
-    RunViews,
-    Send,
-)
+from agentbook.book.live.presenters import CardPresenter, DashboardPresenter, RunViews, Send
 from agentbook.book.live.rights import RIGHTS
 from agentbook.gateway.authorization import PUBLIC, MayRead, MayRun, TheBook, one_per_app, require
 from agentbook.gateway.bodies import JsonRoute, check_values

@@ -11,15 +11,7 @@ from contextvars import ContextVar
 from importlib import import_module
 from typing import Any, TypeVar, cast
 
-from agentbook import (
-    ConfigError,
-    JournalError,
-    OperationRejected,
-    RunHalted,
-    Signal,
-    UsageError,
-    ValueNotJournalable,
-)
+from agentbook import ConfigError, JournalError, OperationRejected, RunHalted, Signal, UsageError, ValueNotJournalable
 from agentbook.adapters.any_library.matching import LoopJournal, ToolRule
 from agentbook.adapters.any_library.recorded_requests import RecordedRequests
 from agentbook.adapters.any_library.resources import ProviderResources

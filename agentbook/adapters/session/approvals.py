@@ -6,20 +6,12 @@ from dataclasses import replace
 
 from agentbook.adapters import as_steps
 from agentbook.adapters.as_steps import as_tool, intercepted, stored_result
-from agentbook.adapters.calls import (
-    AdapterCall,
-    AdapterResult,
-    returning,
-)
+from agentbook.adapters.calls import AdapterCall, AdapterResult, returning
 from agentbook.adapters.session import repetitions
 from agentbook.adapters.session.requests import ModelRequests
 from agentbook.adapters.session.state import SessionState
 from agentbook.adapters.session.steps import SessionSteps
-from agentbook.base.errors import (
-    OperationRejected,
-    ToolError,
-    UsageError,
-)
+from agentbook.base.errors import OperationRejected, ToolError, UsageError
 from agentbook.durable.calls import gate
 from agentbook.durable.calls.positional.approvals import REFUSED
 from agentbook.durable.journal import trust

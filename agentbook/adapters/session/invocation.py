@@ -7,22 +7,15 @@ from functools import partial
 
 from agentbook.adapters import as_steps
 from agentbook.adapters.as_steps import count_in, named_step
-from agentbook.adapters.calls import (
-    digest,
-    returning,
-)
+from agentbook.adapters.calls import digest, returning
 from agentbook.adapters.session.steps import SessionSteps
-from agentbook.base.errors import (
-    OperationRejected,
-)
+from agentbook.base.errors import OperationRejected
 from agentbook.base.halt_messages import AGENT_OF_FIRST_RELEASE
 from agentbook.durable.calls import mismatches
 from agentbook.durable.calls.named.step_functions import StepCall
 from agentbook.durable.calls.step_roles import WithRole
 from agentbook.durable.journal.error_locations import warn
-from agentbook.durable.journal.records import (
-    Role,
-)
+from agentbook.durable.journal.records import Role
 
 
 class Invocation:

@@ -11,26 +11,16 @@ from typing import Any, ParamSpec, TypeVar, cast
 
 from agentbook.adapters import as_steps
 from agentbook.adapters.as_steps import SAFE, named_step
-from agentbook.adapters.calls import (
-    AdapterCall,
-    digest,
-    on_loop,
-    returning,
-)
+from agentbook.adapters.calls import AdapterCall, digest, on_loop, returning
 from agentbook.adapters.waits import UserWaits
-from agentbook.base.errors import (
-    ToolError,
-)
+from agentbook.base.errors import ToolError
 from agentbook.book.waiting.enclosing_runs import CellBlock
 from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.named.step_functions import StepCall
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.provenance import Provenance
 from agentbook.durable.calls.step_roles import WithRole
-from agentbook.durable.journal.records import (
-    Answer,
-    Role,
-)
+from agentbook.durable.journal.records import Answer, Role
 from agentbook.durable.journal.redaction import LocalRedactor
 
 P = ParamSpec("P")

@@ -11,23 +11,12 @@ from typing import Any, cast
 
 from agentbook.adapters import as_steps
 from agentbook.adapters.as_steps import as_tool, stored_result
-from agentbook.adapters.calls import (
-    AdapterCall,
-    AdapterResult,
-    RunningCall,
-    ToolPolicy,
-    on_loop,
-)
+from agentbook.adapters.calls import AdapterCall, AdapterResult, RunningCall, ToolPolicy, on_loop
 from agentbook.adapters.session.recording import SessionRecording
 from agentbook.adapters.session.steps import SessionSteps, Work
 from agentbook.agents.worker.event_loops import enter_run, within_run
 from agentbook.base import codec
-from agentbook.base.errors import (
-    JournalError,
-    OutcomeUnknown,
-    ToolError,
-    UsageError,
-)
+from agentbook.base.errors import JournalError, OutcomeUnknown, ToolError, UsageError
 from agentbook.base.failpoints import substituted
 from agentbook.durable.calls import mismatches
 from agentbook.durable.calls.call_policy import CallPolicy, Reconcile
@@ -39,17 +28,9 @@ from agentbook.durable.calls.reconcilers import fence_argument
 from agentbook.durable.calls.replay.code_tasks import active_task
 from agentbook.durable.calls.scopes import CallScope
 from agentbook.durable.calls.step_roles import WithRole
-from agentbook.durable.journal.approval_requests import (
-    approval_id,
-    call_text,
-    changed_arguments,
-)
+from agentbook.durable.journal.approval_requests import approval_id, call_text, changed_arguments
 from agentbook.durable.journal.error_outcomes import classify, why_unknown
-from agentbook.durable.journal.records import (
-    Answer,
-    Resolution,
-    StepAttempt,
-)
+from agentbook.durable.journal.records import Answer, Resolution, StepAttempt
 from agentbook.durable.journal.repeated_calls import UNSEEN
 from agentbook.models.plain_values import as_json
 
