@@ -73,9 +73,16 @@ class ScratchBook:
         return next((stored for stored in messages if stored.seq == seq), None)
 
     async def read(
-        self, stream: str, subject: str, *, start: int = 1, upto: int | None = None, **_: object
+        self,
+        stream: str,
+        subject: str,
+        *,
+        start: int = 1,
+        upto: int | None = None,
+        size: int | None = None,
+        **_: object,
     ) -> AsyncIterator[Stored]:
-        del stream
+        del stream, size
         for stored in self._messages(subject):
             if stored.seq >= start and (upto is None or stored.seq <= upto):
                 yield stored

@@ -463,7 +463,7 @@ class Sagas:
             raise RollingBack(f"Saga {saga!r} of run {self.run_id} was rolled back.") from error
 
     def _has_later_steps(self, saga: str) -> bool:
-        """Return whether the code has caught this saga's failure before, and then made steps in another saga.
+        """Return whether the code has caught this saga's failure before, and then made further steps in a saga.
 
         The run's rollback must reach those steps too, so the code must get `SagaAborted` again.
         """
