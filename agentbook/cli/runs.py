@@ -12,13 +12,7 @@ import typer
 from rich.cells import cell_len, set_cell_size
 from rich.progress import track
 
-from agentbook.base.errors import (
-    FormatVersion,
-    JournalError,
-    JournalTruncated,
-    JournalUnavailable,
-    UsageError,
-)
+from agentbook.base.errors import FormatVersion, JournalError, JournalTruncated, JournalUnavailable, UsageError
 from agentbook.base.notices import one_message, printable
 from agentbook.base.times import parse_duration
 from agentbook.base.value_lines import lines_of
@@ -31,17 +25,7 @@ from agentbook.book.listings import DEFAULT_LIMIT
 from agentbook.book.run import execute, next_steps
 from agentbook.book.tries import newest_try
 from agentbook.book.waiting.waiting_reasons import for_this_book
-from agentbook.cli.output import (
-    BAD_NEWS,
-    AsJson,
-    RunId,
-    as_json,
-    bad_news,
-    console,
-    say,
-    say_lines,
-    short_duration,
-)
+from agentbook.cli.output import BAD_NEWS, AsJson, RunId, as_json, bad_news, console, say, say_lines, short_duration
 from agentbook.durable.journal.records import Commit, Pause, Record
 from agentbook.durable.runs import storage
 from agentbook.views.graph.formats import Direction, Format
@@ -270,12 +254,12 @@ def table(found: list[RunInfo], width: int | None, now: datetime) -> list[str]:
     taken = sum(widths) + 2 * len(widths)
     lines: list[str] = []
     for row, (waiting, cause) in zip(rows, tails, strict=True):
-        identity = "  ".join(_padded(cell, size) for cell, size in zip(row, widths, strict=True)).rstrip()
+        identity = "  ".join(set_cell_size(cell, size) for cell, size in zip(row, widths, strict=True)).rstrip()
         if width is None or width - taken >= waits + _MIN_CAUSE_WIDTH:
-            tail = f"{_padded(waiting, waits)}  {cause}".rstrip()
+            tail = f"{set_cell_size(waiting, waits)}  {cause}".rstrip()
             if width is not None:
                 tail = _truncate(tail, width - taken)
-            line = _padded(identity, taken) + tail
+            line = set_cell_size(identity, taken) + tail
             lines.append(line.rstrip())
         else:
             lines.append(identity)
@@ -295,10 +279,6 @@ def _identity(info: RunInfo, now: datetime, *, raw: bool) -> tuple[str, ...]:
 def _line(text: str | None) -> str:
     first_line = (text or "").partition("\n")[0]
     return printable(" ".join(first_line.split()))
-
-
-def _padded(text: str, width: int) -> str:
-    return text + " " * (width - cell_len(text))
 
 
 def _truncate(text: str, width: int) -> str:

@@ -20,6 +20,7 @@ from agentbook.agents.worker.attempt import attempt
 from agentbook.agents.worker.registry import registration_of
 from agentbook.agents.worker.sub_agents import ChildRuns
 from agentbook.base import codec
+from agentbook.base.concurrency import discard_error
 from agentbook.base.errors import CancelSignal, ModelError, Signal
 from agentbook.base.ids import OPENING
 from agentbook.durable.calls.gate import Decision, NewCall, NewStep, Reread, Use, refuse_new_call
@@ -39,7 +40,7 @@ from agentbook.models.default_clients import dialect_key
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.reuse import originals
 from agentbook.reuse.call_code import TurnCode, is_edited
-from agentbook.reuse.copying import DIVERGED, WAITS, Copier, use_of
+from agentbook.reuse.copying import DIVERGED, WAITS, Copier, copied_message, use_of
 from agentbook.reuse.dry_run import DryRun
 from agentbook.reuse.forks import pretended_in
 from agentbook.reuse.originals import OriginalCall, journal_of, place_of
@@ -203,7 +204,7 @@ class ExchangeCheck(DryRun):
             if not work.done():
                 turn.stop(ended)
                 work.cancel()
-                work.add_done_callback(lambda _: work.cancelled() or work.exception())
+                work.add_done_callback(discard_error)
                 await asyncio.wait([work], timeout=_CLEANUP_SECONDS)
             elif turn.code.suspended:
                 await turn.cancel_waiting(ended)
@@ -342,8 +343,7 @@ class _CheckInterceptor(Copier):
         if not (is_own or self._is_read_with_answer(where)):
             return super().inputs(where, diverged=True)
         self._check.has_reached_exchange |= is_own
-        messages: list[Any] = [original.calls[index].value for index in indexes]
-        return [{**message, "content": codec.Encoded(message["content"])} for message in messages]
+        return [copied_message(original.calls[index].value) for index in indexes]
 
     def _is_read_with_answer(self, where: str) -> bool:
         """Return True where an `Agent` has read the next cell's queued message, in the turn of its answer."""

@@ -11,25 +11,16 @@ from typing import Any, ParamSpec, TypeVar, cast
 
 from agentbook.adapters import as_steps
 from agentbook.adapters.as_steps import SAFE, named_step
-from agentbook.adapters.calls import (
-    AdapterCall,
-    digest,
-    on_loop,
-)
+from agentbook.adapters.calls import AdapterCall, digest, on_loop, returning
 from agentbook.adapters.waits import UserWaits
-from agentbook.base.errors import (
-    ToolError,
-)
+from agentbook.base.errors import ToolError
 from agentbook.book.waiting.enclosing_runs import CellBlock
 from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.named.step_functions import StepCall
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.provenance import Provenance
 from agentbook.durable.calls.step_roles import WithRole
-from agentbook.durable.journal.records import (
-    Answer,
-    Role,
-)
+from agentbook.durable.journal.records import Answer, Role
 from agentbook.durable.journal.redaction import LocalRedactor
 
 P = ParamSpec("P")
@@ -186,7 +177,7 @@ class SessionSteps:
         return cast("T", await self.perform(name, WithRole(work, role), made_by=made_by))
 
     async def record(self, name: str, value: T) -> T:
-        return await self.safe_step(name, partial(asyncio.sleep, 0, value), operation="")
+        return await self.safe_step(name, returning(value), operation="")
 
     async def ask(self, id_: str, prompt: str, schema: object, **approval: Any) -> Answer:
         """Wait for the answer to a question. If the caller holds the run, prompt its user meanwhile."""
