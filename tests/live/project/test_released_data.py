@@ -23,7 +23,6 @@ from agentbook.jetstream.server import embedded
 from agentbook.testing import assert_replays
 
 RELEASED = Path(__file__).parents[2] / "released"
-FIRST = RELEASED / "0.1.0"
 AGENTS = RELEASED / "0.1.0-agents"
 
 # Never change a line. If a test fails on these files, it also fails on a user's.
@@ -33,12 +32,21 @@ DIGESTS = {
     "0.1.0/book.zip": "6980b103a1034c957b9094c886649bb06d8b2511c7e212a4488bab837220a75d",
     "0.1.0/finished.jsonl": "982065daee69fc19fe6dc4a301637da8b1b505544c6960f58776fd2cbfe1cc3c",
     "0.1.0-agents/backup.zip": "bda66172b6e6d18dec62ba9bde9b6b35de44b0d6051541d0a90e8826f723df3d",
+    "0.2.0/analysis.jsonl": "314e7722d932f0b5f738358551a9ba201a52fc9faca37b9b5dd8d44c82fefee7",
+    "0.2.0/backup.zip": "139dcc7e2fe3c2045f8612db6dfb71ad74ecb379f384c1757301c21efab785af",
+    "0.2.0/book.zip": "8bdfcf7be54cb173bb3fe695a6afde94a3d2f91826cf6c0b9be3008a084c1dc6",
+    "0.2.0/finished.jsonl": "41dd49ae1de1720b807e58ddddb441cf2d77ca063009ed3877ceb1b80ed9249f",
 }
 
 
+@pytest.fixture(params=["0.1.0", "0.2.0"])
+def release(request):
+    return RELEASED / request.param
+
+
 @pytest.fixture
-def shop():
-    return SimpleNamespace(**runpy.run_path(str(FIRST / "shop.py"), run_name="shop"))
+def shop(release):
+    return SimpleNamespace(**runpy.run_path(str(release / "shop.py"), run_name="shop"))
 
 
 @pytest.fixture
@@ -48,9 +56,9 @@ def folder(tmp_path, monkeypatch):
     embedded.down(Settings(dir=tmp_path / ".agentbook"), force=True)
 
 
-def unpack_as_the_original(folder):
+def unpack_as_the_original(release, folder):
     """Unpack the book as if it had always been in this folder. Otherwise it would count as a copy."""
-    with ZipFile(FIRST / "book.zip") as archive:
+    with ZipFile(release / "book.zip") as archive:
         archive.extractall(folder)
     file = folder / "identity.json"
     here = {"path": str(folder.resolve()), "host": socket.gethostname(), "birth": system.birth(file)}
@@ -90,6 +98,23 @@ def assert_runs_continue(book, shop):
     assert all(book.get(run.id).check() for run in book.runs())
 
 
+def assert_new_runs_continue(book, shop):
+    """Continue the kinds of runs that are frozen since 0.2.0."""
+    shop.bank.clear()
+    pretended = book.start(shop.buyer(10), "Restock.", cell="pretended", pretend={"reorder": "not ordered"})
+    assert pretended.wait() == "not ordered"
+    assert book.get("forked").wait() == "receipt 1"
+    assert [request.kind for request in book.get("unknown").pending()] == ["unknown"]
+    book.register(shop.complaint)
+    book.get("complaint").answer("rating", 4)
+    assert book.get("complaint").wait() == "receipt 5, rated 4"
+    assert shop.bank == []
+
+    assert approve(book.start(shop.buyer(30), "Restock.", cell="edited")) == "ordered 30"
+    assert book.start(shop.buyer(20), "Restock.", cell="edited").wait() == "ordered 20"
+    assert shop.bank == [30]
+
+
 @pytest.mark.rule("released-data-stays-readable")
 def test_the_files_are_those_that_the_release_wrote():
     files = [*RELEASED.glob("*/*.zip"), *RELEASED.glob("*/*.jsonl")]
@@ -98,17 +123,20 @@ def test_the_files_are_those_that_the_release_wrote():
 
 
 @pytest.mark.rule("released-data-stays-readable")
-def test_the_runs_of_a_book_continue(folder, shop):
-    unpack_as_the_original(folder)
+def test_the_runs_of_a_book_continue(release, folder, shop):
+    unpack_as_the_original(release, folder)
     with agentbook.open(dir=folder) as book:
         book.register(shop.billing, shop.checkout, shop.analyst)
         assert_runs_continue(book, shop)
+        if release.name != "0.1.0":
+            assert_new_runs_continue(book, shop)
 
 
 @pytest.mark.rule("released-data-stays-readable")
-def test_the_runs_of_a_backup_continue(folder, shop):
-    words = ["server", "restore", str(FIRST / "backup.zip"), "--dir", str(folder)]
-    assert "suspended: 4 runs" in CliRunner().invoke(app, words, catch_exceptions=False).output
+def test_the_runs_of_a_backup_continue(release, folder, shop):
+    words = ["server", "restore", str(release / "backup.zip"), "--dir", str(folder)]
+    unfinished = {"0.1.0": 4, "0.2.0": 6}[release.name]
+    assert f"suspended: {unfinished} runs" in CliRunner().invoke(app, words, catch_exceptions=False).output
     with agentbook.open(dir=folder) as book:
         book.register(shop.billing, shop.checkout, shop.analyst)
         book.trust()
@@ -117,14 +145,14 @@ def test_the_runs_of_a_backup_continue(folder, shop):
 
 
 @pytest.mark.rule("released-data-stays-readable")
-def test_an_export_is_read_and_replayed(shop):
-    finished = agentbook.load(FIRST / "finished.jsonl")
+def test_an_export_is_read_and_replayed(release, shop):
+    finished = agentbook.load(release / "finished.jsonl")
     assert finished.output() == "receipt 1"
     assert finished.check()
-    assert_replays(FIRST / "finished.jsonl", shop.billing)
+    assert_replays(release / "finished.jsonl", shop.billing)
     assert shop.bank == []
 
-    analysis = agentbook.load(FIRST / "analysis.jsonl")
+    analysis = agentbook.load(release / "analysis.jsonl")
     assert analysis.status == "waiting"
     assert analysis.check()
     assert_state_is_there(analysis)
