@@ -280,7 +280,7 @@ class TaskDelivery:
             return Settlement.LEAVE
         except (Settled, Paused, RunEnded) as ended:
             if isinstance(ended, HaltSignal | ResumeHalt):
-                _log_halt(ended)
+                self._log_halt(ended)
             elif not isinstance(ended, Paused):
                 log.info("Run %s: the holder has stopped: %r", self.run, ended)
             ended.__traceback__ = None  # suspended code keeps the signal, which would keep all these frames alive
@@ -355,7 +355,13 @@ class TaskDelivery:
         if turn.events.outcome in ("step.continue", "step.completed"):
             turn.unlink()
         elif turn.events.halted_by is not None:
-            _log_halt(turn.events.halted_by)
+            self._log_halt(turn.events.halted_by)
+
+    def _log_halt(self, halt: Paused) -> None:
+        """Log the first line of a halt. It may quote a secret that only this run knows."""
+        redactor = self._loops.redactor if self._turn is None else self._turn.redactor
+        headline = redactor.report(str(halt)).partition("\n")[0]
+        log.warning("%s (see `agentbook pending`)", headline.removesuffix("."))
 
     async def _attempt(self, turn: Turn) -> None:
         try:
@@ -534,10 +540,6 @@ async def end_waiting(loops: Loops, run: str) -> None:
     current = await storage.load(loops.user, run)
     if turn is not None and current is not None and current.snapshot.status == "cancelled":
         await turn.cancel_waiting(CancelSignal(f"run {run} was cancelled"))
-
-
-def _log_halt(halt: Paused) -> None:
-    log.warning("%s (see `agentbook pending`)", str(halt).partition("\n")[0].removesuffix("."))
 
 
 @contextmanager

@@ -14,6 +14,7 @@ from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
 from support.deadlines import DEADLINE
 from support.delegation import delegating
+from support.processes import wait_until
 from support.providers.script import Answer, Refusal
 from support.providers.server import ModelServer
 
@@ -162,7 +163,7 @@ def test_a_quoted_key_is_not_stored_by_the_run_around_the_block(book, provider, 
     assert ("«redacted: key»" in text, ACCOUNT in text) == (True, False)
 
 
-def test_a_halt_does_not_store_a_key_that_the_error_of_a_block_quotes(book, provider, tmp_path):
+def test_a_halt_does_not_store_or_log_a_key_that_the_error_of_a_block_quotes(book, provider, tmp_path, caplog):
     @handler("support")
     async def support(task):
         await task.journal()  # so that the halt is a record
@@ -173,7 +174,8 @@ def test_a_halt_does_not_store_a_key_that_the_error_of_a_block_quotes(book, prov
     run = book.start(support)
     with pytest.raises(RunHalted):
         run.wait()
-    assert ACCOUNT not in visible(run, tmp_path)
+    wait_until(lambda: "see `agentbook pending`" in caplog.text)
+    assert ACCOUNT not in visible(run, tmp_path) + caplog.text
 
 
 def test_a_block_redacts_only_its_own_logs_and_tools(book, provider, caplog, tmp_path):
