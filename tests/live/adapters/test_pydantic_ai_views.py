@@ -136,6 +136,12 @@ def test_a_conversation_shows_each_message_and_each_typed_answer_once(book):
     assert [each.text for each in run.chat.entries] == ["one", "0", "two", "0"]
 
 
+def test_a_typed_answer_has_the_turn_of_the_reply_that_gave_it(book):
+    run = book.start(pydantic_ai.Agent(TestModel(), name="counter", tools=[find], output_type=int), "one")
+    run.wait()
+    assert "counter · turn 2" in str(run.chat)
+
+
 @pytest.mark.parametrize("caller", ["agent", "pydantic_ai"])
 def test_the_reply_of_a_sub_agent_is_named_and_never_stands_in_for_the_answer(book, caller):
     reviewer = pydantic_ai.Agent(TestModel(custom_output_text="Done."), name="reviewer", capabilities=[Durable()])
