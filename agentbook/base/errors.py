@@ -202,7 +202,7 @@ def _installation_advice(extra: str) -> str:
     for requirement in requirements:
         package, _, marker = requirement.partition("; ")
         # This leaves out pygraphviz, whose marker also lists platforms. A graph that needs it has its own advice.
-        if marker == f"extra == '{extra}'":
+        if marker in (f"extra == '{extra}'", f'extra == "{extra}"'):
             packages.append(f'"{package}"')
     return f"Run: pip install {' '.join(packages)}"
 
