@@ -359,8 +359,8 @@ class TaskDelivery:
 
     def _log_halt(self, halt: Paused) -> None:
         """Log the first line of a halt. It may quote a secret that only this run knows."""
-        redactor = self._loops.redactor if self._turn is None else self._turn.redactor
-        headline = redactor.report(str(halt)).partition("\n")[0]
+        redact = self._loops.redactor.text if self._turn is None else self._turn.redactor.report
+        headline = redact(str(halt)).partition("\n")[0]
         log.warning("%s (see `agentbook pending`)", headline.removesuffix("."))
 
     async def _attempt(self, turn: Turn) -> None:
