@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from pydantic import JsonValue
@@ -135,6 +135,9 @@ class _Comparer:
         calls = [call for exchange in own.values() for call in exchange]
         reuse = await reuse_of(self._connection, self._run, calls)
         previous = await self._exchanges(facts.previous) if facts.previous else {}
+        effects = [await self._effect(effect, previous) for effect in reuse.other_effects]
+        # An open approval belongs to the last message, and so does the earlier call that it most likely replaces.
+        of_last_message = {effect.source for effect in effects if effect.message == next(reversed(own), None)}
         return replace(
             facts,
             changes=await self._changes(facts),
@@ -143,9 +146,9 @@ class _Comparer:
             reused_within=Counter(
                 call.position.partition("/")[0] for call in calls if call.parent and _is_reused(call)
             ),
-            effects=tuple([await self._effect(effect, previous) for effect in reuse.other_effects]),
+            effects=tuple(effects),
             remarks={call.position: remark for call in calls if (remark := _remark(call, reuse))},
-            held=await self._held(calls, reuse.other_effects),
+            held=await self._held(calls, reuse.other_effects, of_last_message),
         )
 
     async def _exchanges(self, run: str) -> Exchanges:
@@ -212,8 +215,13 @@ class _Comparer:
         maker = words.maker(effect.source, self._run.run)
         return EffectLine.of(effect.source, effect.label, maker, effect.outcome, message)
 
-    async def _held(self, calls: Sequence[Call], effects: Sequence[OtherEffect]) -> dict[str, ArgumentDifference]:
-        """Compare each call that waits for approval with the most similar unmatched call of its tool."""
+    async def _held(
+        self, calls: Sequence[Call], effects: Sequence[OtherEffect], preferred: Collection[str]
+    ) -> dict[str, ArgumentDifference]:
+        """Compare each call that waits for approval with the most similar unmatched call of its tool.
+
+        If the sources of some of those calls are `preferred`, the others are left out.
+        """
         held: dict[str, ArgumentDifference] = {}
         for call in calls:
             question = call.events[0].record
@@ -225,6 +233,7 @@ class _Comparer:
             arguments = _arguments(codec.plain(question.input))
             # Since the question was asked, an effect may have been dismissed, or matched by another call.
             candidates = [effect for effect in effects if effect.source in question.may_replace]
+            candidates = [effect for effect in candidates if effect.source in preferred] or candidates
             for effect in candidates:
                 found = await self._source_call(effect.source)
                 if found is None:  # its try was purged

@@ -237,6 +237,26 @@ def test_keeping_the_earlier_call_returns_its_result_and_that_call_still_guards_
     assert "<summary>May mail run?</summary>" in render_html(card(run))
 
 
+def test_the_call_to_keep_is_the_one_that_answered_the_same_message(book):
+    follow_up(answered(book, planned_agent("mail a $"), conversation=True), "more")
+
+    run = book.start(planned_agent("mail b $"), "go", cell="ask", conversation=True)
+    for message in ("go", "more"):
+        if message == "more":
+            run.follow_up(message, request_id=CELL_REQUEST + message)
+        (request,) = run.pending(DEADLINE)
+        book.core.service.call(act, run, {"type": "keep", "subject": request.subject})
+        assert run.wait(DEADLINE) == f"sent a {message}"
+
+    assert logged("mail") == ["mail a go", "mail a more"]
+
+
+def test_the_costs_tell_apart_tries_that_have_one_title(book):
+    for style in ("Be brief.", "Be polite."):
+        answered(book, planned_agent("read", style=style), title="Sales")
+    assert [row.name for row in book.costs().by_run] == ["Sales · try 2", "Sales"]
+
+
 @pytest.mark.parametrize("earlier", ["mail a + mail b", "mail bounce", "mail timeout", "post a"])
 def test_only_the_result_of_a_single_earlier_call_of_the_tool_can_be_kept(book, earlier):
     more = [tool(replay="unsafe", name="post")(edited_mail)]
