@@ -36,7 +36,8 @@ class WithRole(Generic[P, T_co]):
 
     Attributes:
         input: a tool's serialized arguments.
-        read: extracts further fields of the role, such as usage, from a model's reply.
+        read: extracts further fields of the role, such as usage, from a model's reply. It is also called for a copied
+            reply, for which it must report no usage.
         sent: takes the function's arguments and returns a model's request, in any form that `parts_of` accepts.
         origin: as `NewCall.origin`.
         convert: converts an interceptor's outcome to the form that the function would return.
