@@ -172,5 +172,5 @@ def test_a_reused_reply_keeps_the_name_of_the_model_that_gave_it(book):
         run.wait()
         (request,) = [call for call in run.calls() if call.kind == "model"]
         names.append(request.name)
-    assert request.origin == "from an earlier try"
+    assert (request.origin, request.usage) == ("from an earlier try", {})
     assert names == [names[0]] * 3
