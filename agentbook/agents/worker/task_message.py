@@ -70,8 +70,9 @@ class TaskMessage:
             if self.is_done(versioned.snapshot) or await self.save_halted(versioned, str(error)):
                 return
 
-    async def save_halted(self, current: Versioned, why: str) -> bool:
-        return await storage.save(self._connection, halted(current.snapshot, why), current.seq) is not None
+    async def save_halted(self, current: Versioned, why: str, *, lacks_code: bool = False) -> bool:
+        snapshot = halted(current.snapshot, why).with_step(lacks_code=lacks_code)
+        return await storage.save(self._connection, snapshot, current.seq) is not None
 
     async def settle(self, settlement: Settlement) -> None:
         if settlement is Settlement.ACK:

@@ -18,7 +18,7 @@ from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.journal.fenced_writer import HOST
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.liveness import find_worker, missing_version
-from agentbook.durable.runs.snapshots import OTHER_CODE, RunSnapshot
+from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.storage import Versioned
 from agentbook.jetstream.client.streams import JOURNAL
 
@@ -110,7 +110,7 @@ class TaskRouter:
             return Settlement.DECLINE
         if await self._waits_for_its_process(run):
             return Settlement.LEAVE
-        if not await self._message.save_halted(current, _explain_missing_code(run)):
+        if not await self._message.save_halted(current, _explain_missing_code(run), lacks_code=True):
             return Settlement.DECLINE
         notify(
             log, f"Run {self._message.run} is halted: no process has its code. Run `agentbook pending` for next steps."
@@ -173,7 +173,7 @@ class TaskRouter:
 def _explain_missing_code(run: RunSnapshot) -> str:
     how = how_to_restart(run, f"call book.start(…, run_id={run.run!r}), or rerun its cell")
     return (
-        f"{OTHER_CODE} {run.type!r} than any running process has.\n"
+        f"it was started with another definition of {run.type!r} than any running process has.\n"
         "The code or its captured values differ, and the process that started it is gone.\n"
         f"To finish it with the code that your workers have now: `agentbook resume {run.run}`\n"
         f"Without workers, {how}."

@@ -314,9 +314,9 @@ def _closed(run: RunSnapshot, status: Status) -> RunSnapshot:
 def _with_status(run: RunSnapshot, status: Status) -> RunSnapshot:
     """Set the status of the run and of its `StepSnapshot`. In a rollback, the run's is `rolling_back` or `halted`."""
     own = "rolling_back" if run.rolling_back and status != "halted" else status
-    if (run.status, run.step.status) == (own, status):
+    if (run.status, run.step.status) == (own, status) and not run.step.lacks_code:
         return run
-    return run.with_step(status=status).model_copy(update={"status": own})
+    return run.with_step(status=status, lacks_code=False).model_copy(update={"status": own})
 
 
 def continued(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot:

@@ -106,8 +106,10 @@ def test_changed_code_resumes_a_run_only_on_explicit_request(new_book):
     assert "another definition of 'greeter'" in message
     assert "`agentbook resume r`" in message
     assert [each.kind for each in terminal.pending()] == ["error"]
+    assert snapshot(run).step.lacks_code
     run.resume()
     assert run.wait() == ["one", "two"]
+    assert not snapshot(run).step.lacks_code
     assert [record.code for record in run.journal() if record.kind == "claim"] == ["1", "2"]
     assert snapshot(run).digest == "2"
 
