@@ -31,8 +31,9 @@ from agentbook.base.errors import (
 from agentbook.base.halt_messages import DETAIL, EXPIRED_DEADLINE, WithoutMessages, how_to_drop_messages
 from agentbook.durable.calls.holds import halt_for_other_run
 from agentbook.durable.calls.replay.code_tasks import is_cancelled
-from agentbook.durable.journal.error_locations import place_in_user_code
+from agentbook.durable.journal.error_locations import is_raised_in_cell, place_in_user_code
 from agentbook.durable.journal.error_outcomes import with_transport_cause
+from agentbook.durable.journal.records import ErrorInfo
 from agentbook.durable.journal.tool_results import as_written, error_info, errors_in
 from agentbook.models.api_keys import without_keys
 from agentbook.models.model import is_forced
@@ -131,7 +132,7 @@ async def _end(turn: Turn, error: BaseException) -> None:
     if advice:
         await turn.halt(error, f"{cause}\n{advice}", info)
         return
-    problem = f"{cause}\n{_how_to_fix(turn, error, where or '')}"
+    problem = f"{cause}\n{_how_to_fix(turn, error, info)}"
     cause = f"{problem}\nThen {how_to_restart(turn.root)}."
     without = await _without_messages(turn)
     if without:
@@ -146,11 +147,11 @@ def _explain_journal_error(turn: Turn, error: JournalError) -> str:
     return f"{cause}\nOnce that is fixed, {how_to_restart(turn.root)}."
 
 
-def _how_to_fix(turn: Turn, error: BaseException, where: str) -> str:
+def _how_to_fix(turn: Turn, error: BaseException, info: ErrorInfo) -> str:
     if any(EXPIRED_DEADLINE in getattr(inner, "__notes__", ()) for inner in (*errors_in(error), error.__cause__)):
         return EXPIRED_DEADLINE
     # An agent keeps the functions that it was created with, so rerunning the fixed cell alone has no effect.
-    is_agent_in_cell = turn.task.snapshot.what == "agent" and where.startswith("cell [")
+    is_agent_in_cell = turn.task.snapshot.what == "agent" and is_raised_in_cell(info)
     again = " (also rerun the cell with `Agent(…)`)" if is_agent_in_cell else ""
     return f"Fix the error{again}. Completed calls are not repeated."
 

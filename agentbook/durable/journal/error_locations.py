@@ -91,6 +91,11 @@ def place_in_user_code(error: ErrorInfo) -> str | None:
     return place
 
 
+def is_raised_in_cell(error: ErrorInfo) -> bool:
+    frame = _innermost(error)
+    return frame is not None and _CELL.search(frame["file"]) is not None
+
+
 def describe_origin(error: ErrorInfo) -> str:
     """Return a sentence like ``brain() raised an AttributeError in cell [4], line 2.``, or "" without a user frame."""
     frame = _innermost(error)
