@@ -171,6 +171,7 @@ def test_a_halt_does_not_store_or_log_a_key_that_the_error_of_a_block_quotes(boo
             await asyncio.to_thread(ask, provider, params={"key": ACCOUNT})
             raise ValueError(ACCOUNT)
 
+    caplog.set_level(logging.INFO, "agentbook")  # the level of the traceback
     run = book.start(support)
     with pytest.raises(RunHalted):
         run.wait()
