@@ -67,6 +67,7 @@ from collections.abc import Sequence
 
 from agentbook.base.halt_messages import (
     NEW_ID_REPEATS,
+    Known,
     describe_unknown,
     halt_message,
     handle_code,
@@ -442,7 +443,7 @@ class RunHalted(AgentbookError):
     def __init__(self, run: str, cause: str, halt: ResumeHalt | None = None, *, summary: str = "") -> None:
         text = summary or cause
         if halt is not None:
-            advice = how_to_resolve(run, halt.subject, halt.key, halt.cause)
+            advice = how_to_resolve(run, halt.subject, halt.key, halt.known)
             text += f"\n{advice} See also `agentbook pending`."
         super().__init__(halt_message(run, text))
         self.run = run
@@ -528,7 +529,19 @@ class OutcomeUnknown(AgentbookError):
     """Raise this in a tool or step if its effect may or may not have happened, for example after a timeout.
 
     The caller of a step with ``on_unknown="raise"`` receives this error instead of a halt.
+
+    Attributes:
+        returned: True if agentbook has raised the error, because the call's result cannot be stored.
     """
+
+    returned = False
+
+
+def result_not_stored(problem: str) -> OutcomeUnknown:
+    """Return the error of a call that has returned. It is no subclass, because replay reads the recorded class name."""
+    error = OutcomeUnknown(f"it returned, but {problem}")
+    error.returned = True
+    return error
 
 
 class NotStarted(AgentbookError):
@@ -780,6 +793,8 @@ class ResumeHalt(Paused):
         key: The idempotency key that external services received. Look the call up there by this key.
         name: The name of the tool or step.
         cause: Why the outcome is unknown.
+        known: ``returned`` if the call has happened, but its result could not be stored. ``not_executed`` if it only
+            shares the unknown outcome of another call with its effect key. Otherwise None.
         input: The arguments of the call.
         attempted_at: The time at which the call started (RFC 3339).
         partial: The chunks that the call had emitted.
@@ -798,9 +813,12 @@ class ResumeHalt(Paused):
         partial: Sequence[object] = (),
         seq: int = 0,
         key: str = "",
+        known: Known | None = None,
     ) -> None:
-        advice = how_to_resolve(run, subject, key or subject, cause)
-        super().__init__(halt_message(run, f"{describe_unknown(name, cause)}\n{advice} Then run the code again."))
+        problem = describe_unknown(name, cause, known)
+        advice = how_to_resolve(run, subject, key or subject, known)
+        super().__init__(halt_message(run, f"{problem}\n{advice} Then run the code again."))
+        self.known: Known | None = known
         self.run = run
         self.subject = subject
         self.key = key or subject

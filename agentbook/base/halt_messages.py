@@ -10,7 +10,12 @@ from __future__ import annotations
 
 from typing import Literal
 
-from agentbook.base.notices import NOT_EXECUTED, NOT_STORED, known_outcome, what_happened
+Known = Literal["not_executed", "returned"]
+"""What is known about a call that must be resolved.
+
+``not_executed``: it has the effect key of another call, whose outcome is unknown. ``returned``: its effect has
+happened, but its result could not be stored.
+"""
 
 EXPIRED_DEADLINE = (
     "The deadline of run.timeout is recorded, so it stays expired. Catch the TimeoutError.\n"
@@ -87,23 +92,26 @@ def _split_sentence(line: str) -> list[str]:
     return [line[: end + 1], line[end + 2 :]]
 
 
-def describe_unknown(name: str, cause: str) -> str:
+def what_happened(known: Known | None) -> str:
+    if known is None:
+        return "may or may not have happened"
+    return "has happened" if known == "returned" else "was not executed"
+
+
+def describe_unknown(name: str, cause: str, known: Known | None) -> str:
     """Say on one line what is known about a call that must be resolved."""
     reason = " ".join(cause.split())
-    known, details = known_outcome(reason)
-    if known:
-        reason = f"{known}{DETAIL}{details}"
-    return f"{' '.join(name.split())} {what_happened(cause)}: {reason}".removesuffix(": ")
+    separator = DETAIL if known else ": "  # the advice is then shorter, which leaves a line for the reason
+    return f"{' '.join(name.split())} {what_happened(known)}{separator}{reason}".removesuffix(separator)
 
 
-def how_to_resolve(run: str, subject: str, key: str, cause: str) -> str:
+def how_to_resolve(run: str, subject: str, key: str, known: Known | None) -> str:
     """Say in at most three lines how to record the outcome of a call. The last line has room for another sentence."""
     command = f"{handle_code(run)}.resolve({subject!r}, value=…)"
     otherwise = "If not, pass did_not_happen=True instead, which executes it."
-    known, _ = known_outcome(cause)
-    if known == NOT_STORED:
+    if known == "returned":
         return f"Supply a result: {command}."
-    if known == NOT_EXECUTED:
+    if known == "not_executed":
         return f"If its work is done: {command}\n{otherwise}"
     return f"Look up its key {key} at the service that it called.\nIf it happened: {command}\n{otherwise}"
 

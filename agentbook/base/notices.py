@@ -178,8 +178,6 @@ def print_notice(text: str) -> None:
         writing_notice.reset(token)
 
 
-NOT_EXECUTED = "it may repeat another call"
-NOT_STORED = "its result cannot be stored"
 UNCHANGED = "No variable or file was changed."
 """Ends the error of a call that uses the run's state."""
 
@@ -194,26 +192,6 @@ def restart_notice(gone: str) -> str:
         "libraries held is lost, such as in-memory database tables, settings and random seeds. If this result depends "
         f"on that, {AFTER_RESTART}"
     )
-
-
-RETURNED_BUT = "it returned, but "
-
-
-def known_outcome(cause: str) -> tuple[str, str]:
-    """Return `NOT_EXECUTED` or `NOT_STORED`, and the details, if the cause of a halt says so. Else empty strings."""
-    if cause.startswith(RETURNED_BUT):
-        return NOT_STORED, cause.removeprefix(RETURNED_BUT)
-    for message in (cause, cause.partition(": ")[2]):  # a step's cause starts with the error's type
-        known, _, details = message.partition(": ")
-        if known in (NOT_EXECUTED, NOT_STORED):
-            return known, details
-    return "", ""
-
-
-def what_happened(cause: str) -> str:
-    """Say what is known about a halted call, given the cause of its halt."""
-    known, _ = known_outcome(cause)
-    return {NOT_EXECUTED: "was not executed", NOT_STORED: "has happened"}.get(known, "may or may not have happened")
 
 
 def how_to_answer(run: str, question: str, positions: dict[str, str] | None = None) -> str:

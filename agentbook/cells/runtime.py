@@ -305,6 +305,7 @@ def _error_for_user(halt: ResumeHalt | HaltSignal, book: str) -> ResumeHalt | Ru
             attempted_at=halt.attempted_at,
             partial=halt.partial,
             key=key,
+            known=halt.known,
         )
     over = halt.over
     if isinstance(over, Overrun):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from html import escape
 
-from agentbook.base.notices import what_happened
+from agentbook.base.halt_messages import what_happened
 from agentbook.durable.journal.records import Claim, Commit, Pause, Redactions, Stopped, merged_redactions
 from agentbook.history.calls import Call, Event
 from agentbook.history.run_history import History
@@ -212,10 +212,8 @@ def paused(pause: Pause, history: History) -> str:
             keyed = [call for part in history.tree() for call in part.calls if call.key in subjects]
             names = {call.key: call.name for call in (*named, *keyed)}
             calls = words.counted(map(visible, names.values())) or "a call"
-            cause = ""
-            if pause.cause and len(pause.subjects) == 1:
-                cause = pause.cause.partition("): ")[2]
-            return f"halted: {calls} {what_happened(cause)}"
+            known = pause.known.get(pause.subjects[0]) if len(pause.subjects) == 1 else None
+            return f"halted: {calls} {what_happened(known)}"
         case "parked":
             return words.halted(pause.cause, 120)
         case "left":

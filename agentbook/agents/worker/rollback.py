@@ -13,7 +13,6 @@ from agentbook.agents.worker.sub_agents import SubAgents
 from agentbook.agents.worker.task_context import TaskContext
 from agentbook.agents.worker.turn import Turn
 from agentbook.base.errors import JournalError, Paused, RollingBack
-from agentbook.base.notices import RETURNED_BUT
 from agentbook.durable.calls.named.saga import compensate_all, compensation_halt, shielded
 from agentbook.durable.calls.reconcilers import reconciled
 from agentbook.durable.calls.tool_call_types import ToolCall, plain_binding
@@ -111,7 +110,7 @@ def _halted(made: CallToUndo) -> Halted:
     if result is None:
         return Halted(made.call, DIED)
     if result.error is not None:
-        return Halted(made.call, f"{RETURNED_BUT}{result.error.message}")
+        return Halted(made.call, f"it returned, but {result.error.message}")
     if result.interrupted is not None:
         return Halted(made.call, result.interrupted.cause)
     return Halted(made.call, DIED)

@@ -16,8 +16,8 @@ from pydantic import JsonValue
 from agentbook import views
 from agentbook.agents.worker.restart_advice import how_to_restart
 from agentbook.base.codec import schemas
-from agentbook.base.halt_messages import AGENT_OF_FIRST_RELEASE, dropped_messages
-from agentbook.base.notices import printable, what_happened
+from agentbook.base.halt_messages import AGENT_OF_FIRST_RELEASE, dropped_messages, what_happened
+from agentbook.base.notices import printable
 from agentbook.book.reading.interventions import with_warnings
 from agentbook.book.runtime.core import Core
 from agentbook.durable.calls.mismatches import SET_ORDER, why_abandoned
@@ -212,7 +212,7 @@ async def _approval_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
 
 
 def _halt_detail(halt: Waiting) -> str:
-    if what_happened(halt.cause) != what_happened(""):
+    if halt.known:
         return prose(halt.cause, 2_000)
     started = f"It was started at {instant(halt.since)}"
     because = f" ({prose(halt.cause, 500)})" if halt.cause else ""
@@ -231,7 +231,7 @@ async def _ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> As
     ask = partial(views.chat_types.Ask, waiting.kind, waiting.subject, do=waiting.code)
     match waiting.kind:
         case "halt" | "unknown":
-            title = f"{name} {what_happened(waiting.cause)}."
+            title = f"{name} {what_happened(waiting.known)}."
             halt = ask(title, _halt_detail(waiting), since=waiting.since, position=waiting.position)
             return views.asks.about_call(halt, waiting.arguments)
         case "approval":

@@ -329,7 +329,7 @@ def _halt_error(snapshot: RunSnapshot, halts: Sequence[ResumeHalt]) -> RunHalted
         return RunHalted(snapshot.run, cause)
     first = halts[0]
     name = first.name if len(halts) == 1 else f"{first.name} (1 of {len(halts)} calls to resolve)"
-    return RunHalted(snapshot.run, cause, first, summary=describe_unknown(name, first.cause))
+    return RunHalted(snapshot.run, cause, first, summary=describe_unknown(name, first.cause, first.known))
 
 
 async def settled(connection: Connection, run: str, *, until_pause: bool, is_new: bool = False) -> RunSnapshot:

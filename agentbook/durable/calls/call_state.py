@@ -10,8 +10,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from agentbook.base.errors import OutcomeUnknown, UsageError, ValueNotJournalable
-from agentbook.base.notices import RETURNED_BUT, UNCHANGED
+from agentbook.base.errors import UsageError, ValueNotJournalable, result_not_stored
+from agentbook.base.notices import UNCHANGED
 from agentbook.base.state import folders, links
 from agentbook.base.state.values import Changes, Objects, Packed, Values, pack, pack_links, unpack, unpack_links
 from agentbook.durable.calls.call_output import CallOutput
@@ -203,7 +203,7 @@ class StateScope(Scope):
             await state_store.store(self.writer.connection, self.writer.place.run, objects)
         except ValueNotJournalable as error:
             if may_not_repeat:
-                raise OutcomeUnknown(f"{RETURNED_BUT}{error}. {UNCHANGED}") from error
+                raise result_not_stored(f"{error}. {UNCHANGED}") from error
             raise UsageError(f"{error}. {UNCHANGED}") from error
         finally:
             # Every task and timer of the call keeps this scope alive, even a cancelled timer until it is due.

@@ -19,7 +19,7 @@ from agentbook.base import codec
 from agentbook.base.errors import AlreadyDone, OutcomeUnknown, ToolError, ValueNotJournalable
 from agentbook.base.failpoints import failpoint
 from agentbook.base.ids import root_of
-from agentbook.base.notices import NOT_EXECUTED, notify
+from agentbook.base.notices import notify
 from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.gate import Use
 from agentbook.durable.calls.holds import Hold, KeyHalt
@@ -222,7 +222,7 @@ async def _wait(writer: Writer, effect: Effect, state: KeyState) -> Busy:
 def _unknown_duplicate(writer: Writer, effect: Effect, state: KeyState) -> Duplicate:
     key = writer.redactor.text(effect.key)
     why = f"run {state.root} may or may not have done {key!r}. A resolution applies to both calls"
-    return _duplicate(effect, state, error=OutcomeUnknown(f"{NOT_EXECUTED}: {why}"))
+    return _duplicate(effect, state, error=OutcomeUnknown(f"it may repeat another call: {why}"))
 
 
 def _done_duplicate(writer: Writer, effect: Effect, state: KeyState, digests: _Digests) -> Duplicate:

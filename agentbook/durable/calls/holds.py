@@ -16,7 +16,7 @@ from agentbook.base.halt_messages import DETAIL, describe_unknown, handle_code, 
 from agentbook.base.ids import root_of
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.records import BusyKey, Pause, Wait, timestamp
-from agentbook.durable.journal.unknown_outcomes import cause_of_halts
+from agentbook.durable.journal.unknown_outcomes import pause_for
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,8 +80,8 @@ def halt_for_other_run(signal: BaseException, run: str) -> HaltSignal | None:
     """Return the halt of `run` if `signal` is the `ResumeHalt` of another run, such as that of `book.once`."""
     if not isinstance(signal, ResumeHalt) or root_of(signal.run) == root_of(run):
         return None
-    what = f"it waits for run {signal.run}{DETAIL}{describe_unknown(signal.name, signal.cause)}"
-    advice = how_to_resolve(signal.run, signal.subject, signal.key, signal.cause)
+    what = f"it waits for run {signal.run}{DETAIL}{describe_unknown(signal.name, signal.cause, signal.known)}"
+    advice = how_to_resolve(signal.run, signal.subject, signal.key, signal.known)
     return HaltSignal(run, f"{what}\n{advice} Then call {handle_code(run)}.resume().")
 
 
@@ -99,8 +99,7 @@ def pause_of(signals: Sequence[Paused], fold: Fold) -> tuple[Pause, Paused]:
     sleeps = sorted((signal for signal in signals if isinstance(signal, Sleeping)), key=lambda sleep: sleep.until)
     if halts:
         ordered = list(reversed(halts.values()))
-        subjects = [signal.subject for signal in ordered]
-        return Pause(reason="halt", subjects=subjects, cause=cause_of_halts(ordered), head=head), ordered[0]
+        return pause_for(ordered, head), ordered[0]
     halt = next((signal for signal in signals if isinstance(signal, HaltSignal)), None)
     if halt is not None:
         pause = Pause(reason="parked", cause=halt.cause, head=head)

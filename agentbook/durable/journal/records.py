@@ -17,7 +17,7 @@ from pydantic_core import PydanticSerializationError, from_json, to_json
 from agentbook.base import codec
 from agentbook.base.codec.scalars import escape_surrogates
 from agentbook.base.errors import FormatVersion, JournalError, StepMismatch, ValueNotJournalable
-from agentbook.base.halt_messages import WithoutMessages
+from agentbook.base.halt_messages import Known, WithoutMessages
 from agentbook.base.ids import FORMAT_VERSION, other_format
 from agentbook.base.state.values import Changes, Values
 from agentbook.base.usage import Spent, Usage, read_usage
@@ -76,10 +76,15 @@ class ErrorInfo(Part, frozen=True):
 
 
 class Interruption(Part, frozen=True):
-    """The reason that a call has no outcome, and its partial output."""
+    """The reason that a call has no outcome, and its partial output.
+
+    Attributes:
+        returned: True if the call has happened, but its result could not be stored.
+    """
 
     partial: list[JsonValue] = []
     cause: str
+    returned: bool = False
 
 
 class BusyKey(Part, frozen=True):
@@ -832,6 +837,7 @@ class Pause(Envelope, frozen=True):
     """The run stopped executing in mid-turn.
 
     Attributes:
+        known: what is known about the calls in `subjects`, by their keys. Most have no entry.
         over: the limit that was reached.
         error: the exception from user code.
         problem: for an `error`, the `cause` without its commands. A view with buttons words that advice itself.
@@ -842,6 +848,7 @@ class Pause(Envelope, frozen=True):
     reason: Literal["sleep", "question", "halt", "parked", "requested", "left"]
     wait: Wait | None = None
     subjects: list[str] = Field(default_factory=list[str])
+    known: dict[str, Known] = Field(default_factory=dict[str, Known])
     cause: str | None = None
     over: Overrun | None = None
     mismatch: Mismatch | None = None

@@ -9,9 +9,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from agentbook.base.errors import ResumeHalt
+from agentbook.base.halt_messages import Known, what_happened
 from agentbook.base.ids import outside_key
-from agentbook.base.notices import what_happened
-from agentbook.durable.journal.fold import DIED, Fold, NamedStep, PastCall
+from agentbook.durable.journal.fold import DIED, UNSTORED, Fold, NamedStep, PastCall
 from agentbook.durable.journal.records import (
     Pause,
     Record,
@@ -31,15 +31,29 @@ _SHOWN = 500
 
 @dataclass(frozen=True, slots=True)
 class Halted:
-    """A call whose unknown outcome halts its run. `input` holds the call's arguments if the journal does not."""
+    """A call whose unknown outcome halts its run.
+
+    Attributes:
+        input: the call's arguments, if the journal does not hold them.
+        returned: True for a tool whose result could not be stored. While it halts, only the pause records that.
+    """
 
     call: Call
     why: str = DIED
     input: object = None
+    returned: bool = False
 
     @property
-    def subject(self) -> str:
-        return self.call.key
+    def known(self) -> Known | None:
+        once = start_of(self.call).once
+        if once is not None and once.entry is not None:
+            return "not_executed"
+        end = self.call.result if isinstance(self.call, PastCall) else self.call.error
+        interruption = end.interrupted if isinstance(end, ToolResult) else None
+        is_unstored = end is not None and end.error is not None and end.error.type in UNSTORED
+        if self.returned or is_unstored or (interruption is not None and interruption.returned):
+            return "returned"
+        return None
 
 
 def start_of(call: Call) -> Start:
@@ -110,12 +124,15 @@ def _call(start: Start) -> tuple[str, str]:
     return start.step, start.name
 
 
-def pause_cause(halted: Sequence[Halted]) -> str:
-    return cause_of_halts([unpaused_halt(item, brief=True) for item in halted])
-
-
-def cause_of_halts(signals: Sequence[ResumeHalt]) -> str:
-    return "\n".join(_pause_line(item.name, item.subject, _line(item.cause)) for item in signals)
+def pause_for(halts: Sequence[ResumeHalt], head: int) -> Pause:
+    """Return the record that halts a run at these calls. Its cause has a line for each call, in their order."""
+    return Pause(
+        reason="halt",
+        subjects=[halt.subject for halt in halts],
+        known={halt.subject: halt.known for halt in halts if halt.known},
+        cause="\n".join(map(_pause_line, halts)),
+        head=head,
+    )
 
 
 def halt_pause(fold: Fold) -> Pause | None:
@@ -134,10 +151,10 @@ def open_halts(fold: Fold, pause: Pause | None = None) -> list[ResumeHalt]:
 
 def halt_signal(pause: Pause, call: Call, book: str) -> ResumeHalt:
     """Return the `ResumeHalt` exception for a call listed in a pause record. `book` is the idempotency key prefix."""
-    lines = (pause.cause or "").splitlines()
-    causes = (line.partition(f" ({' '.join(call.key.split())}): ")[2] for line in lines)
-    why = next((cause for cause in causes if _pause_line(_name(call), call.key, cause) in lines), "")
-    return _signal(pause.run, Halted(call, why), pause.seq, book)
+    lines = dict(zip(pause.subjects, (pause.cause or "").splitlines(), strict=False))
+    _, _, why = lines.get(call.key, "").partition(_before_why(call.key))
+    halted = Halted(call, why, returned=pause.known.get(call.key) == "returned")
+    return _signal(pause.run, halted, pause.seq, book)
 
 
 def unpaused_halt(halted: Halted, *, brief: bool = False, book: str = "") -> ResumeHalt:
@@ -159,10 +176,10 @@ def _signal(run: str, halted: Halted, seq: int, book: str) -> ResumeHalt:
     if isinstance(start, ToolIntent) or start.role is not None:
         arguments = start.input
     partial = tuple(call.partial) if isinstance(call, PastCall) else ()
-    key = start.once.outside if start.once else outside_key(book, halted.subject)
+    key = start.once.outside if start.once else outside_key(book, call.key)
     return ResumeHalt(
         run,
-        halted.subject,
+        call.key,
         _name(call),
         halted.why,
         input=arguments,
@@ -170,6 +187,7 @@ def _signal(run: str, halted: Halted, seq: int, book: str) -> ResumeHalt:
         partial=partial,
         seq=seq,
         key=key,
+        known=halted.known,
     )
 
 
@@ -192,9 +210,13 @@ def _open(fold: Fold, pause: Pause) -> Iterator[Call]:
             yield step
 
 
-def _pause_line(name: str, key: str, why: str) -> str:
+def _pause_line(halt: ResumeHalt) -> str:
     # Collapse whitespace: a step name can be any string, and a pause has one line per call.
-    return f"{' '.join(name.split())} {what_happened(why)} ({' '.join(key.split())}): {why}"
+    return f"{' '.join(halt.name.split())} {what_happened(halt.known)}{_before_why(halt.subject)}{_line(halt.cause)}"
+
+
+def _before_why(key: str) -> str:
+    return f" ({' '.join(key.split())}): "
 
 
 def _line(why: str) -> str:

@@ -15,7 +15,7 @@ from pydantic import JsonValue
 
 from agentbook.base import codec
 from agentbook.base.errors import FormatVersion, JournalError, ResumeHalt, RunEnded, RunNotFound
-from agentbook.base.halt_messages import WithoutMessages
+from agentbook.base.halt_messages import Known, WithoutMessages
 from agentbook.base.ids import root_of
 from agentbook.base.notices import one_message
 from agentbook.durable.journal.approval_requests import (
@@ -65,6 +65,7 @@ class Waiting:
         parameters: JSON Schema of the arguments that an approval may change; None if it may change none.
         key: the idempotency key that the halted call passed to other services.
         cause: the reason for the halt.
+        known: for a halted call, as in `ResumeHalt`.
         error: the exception and its location, if the run's own code raised one.
         problem: for such an exception, the `cause` without the commands with which to continue. Otherwise "".
         until: the deadline of a question or approval (RFC 3339), or "" if there is none.
@@ -106,6 +107,7 @@ class Waiting:
     warning: str = ""
     held_by_try: bool = False
     problem: str = ""
+    known: Known | None = None
 
     @property
     def label(self) -> str:
@@ -265,7 +267,7 @@ def _including(waiting: Waiting, unknown: tuple[Waiting, ...]) -> Waiting:
 def _halt(run: str, halt: ResumeHalt) -> Waiting:
     code, command = _how_to_resolve(run, halt.subject)
     item = Waiting("halt", run, halt.subject, halt.name, halt.attempted_at, code, command)
-    return replace(item, input=halt.input, cause=halt.cause, key=halt.key)
+    return replace(item, input=halt.input, cause=halt.cause, key=halt.key, known=halt.known)
 
 
 def by_position(item: Waiting, positions: Mapping[str, str]) -> Waiting:

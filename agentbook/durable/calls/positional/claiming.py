@@ -32,7 +32,7 @@ from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.replay_by_position import open_before, resolved_before
 from agentbook.durable.journal.state_store import initial_values
 from agentbook.durable.journal.tool_results import append_result, denied_result, resolved_result
-from agentbook.durable.journal.unknown_outcomes import Halted, halt_signal, pause_cause, unpaused_halt
+from agentbook.durable.journal.unknown_outcomes import Halted, halt_signal, pause_for, unpaused_halt
 from agentbook.jetstream.client.connection import Connection
 
 
@@ -346,10 +346,10 @@ async def _close_earlier_attempts(writer: Writer, request: JournalRequest) -> No
                     await append_result(writer, resolved_result(call), call.intent.name)
                 continue
             detail = f"; {verdict}" if verdict else ""
-            halts = call.intent.on_unknown == "halt"
+            must_halt = call.intent.on_unknown == "halt"
             if request.halting is not None:
-                halts = call.intent.name in request.halting
-            if halts:
+                must_halt = call.intent.name in request.halting
+            if must_halt:
                 halted.append(Halted(call, DIED + detail))
                 continue
             unknown = f"its holder died{detail}"
@@ -357,9 +357,8 @@ async def _close_earlier_attempts(writer: Writer, request: JournalRequest) -> No
         closing = ToolResult(position=call.position, intent=call.intent.seq, interrupted=why)
         await append_result(writer, closing, call.intent.name)
     if halted:
-        subjects = [call.subject for call in halted]
-        head = writer.fold.head or 0
-        pause = await writer.append(Pause(reason="halt", subjects=subjects, cause=pause_cause(halted), head=head))
+        halts = tuple(unpaused_halt(halt) for halt in halted)
+        pause = await writer.append(pause_for(halts, writer.fold.head or 0))
         raised = halt_signal(pause, halted[0].call, writer.fold.book)
-        raised.together = tuple(unpaused_halt(halt) for halt in halted)
+        raised.together = halts
         raise raised

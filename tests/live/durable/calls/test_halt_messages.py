@@ -20,7 +20,7 @@ from support.deadlines import NEVER
 from support.processes import environment, wait_until
 
 from agentbook import Agent, Budget, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
-from agentbook.base.errors import RunHalted, SagaAborted
+from agentbook.base.errors import OutcomeUnknown, RunHalted, SagaAborted
 
 RUN = "order-1042"
 COMMAND = re.compile(r"book\.get\('[^']+'\)\.\w+\((?:[^()]|\([^()]*\))*\)")
@@ -112,6 +112,26 @@ def unknown_step(host, book):
 @says("charge may or may not have happened", alone, delegated, called_by_cell)
 def unknown_tool(host, book):
     return host(book, clerk(fails_once(TimeoutError("the bank did not answer"))))
+
+
+@says("charge may or may not have happened", "it returned, but late", "it may repeat another call: see the log")
+def unknown_tool_whose_error_sounds_like_ours(words, book):
+    return alone(book, clerk(fails_once(OutcomeUnknown(words))))
+
+
+@says("charge was not executed")
+def duplicate_of_an_unknown_step(book):
+    charge = fails_once(TimeoutError("the bank did not answer"))
+
+    async def program(run):
+        await run.step("charge", charge, once="order-1042")
+
+    @workflow()
+    async def owner(run, _):
+        await program(run)
+
+    halted(book.start(owner), "TimeoutError")
+    return in_workflow(book, program)
 
 
 @says("waits for run payment-7")
