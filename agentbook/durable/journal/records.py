@@ -614,12 +614,14 @@ class StepError(CallReport, _StepRecord, WithRequest, frozen=True):
         args: with `ms`, as in `StepValue`.
         raised: the serialized exception, if the code received it. Replay raises it again.
         made_by: as in `StepValue`, for a read-only tool.
+        returned: as in `Interruption`.
     """
 
     kind: Literal["step.error"] = "step.error"
     name: str
     error: ErrorInfo
     outcome: ErrorOutcome
+    returned: bool = False
     args: str | None = None
     raised: JsonValue = None
     role: Role | None = None

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from agentbook.base.errors import ResumeHalt
 from agentbook.base.halt_messages import Known, what_happened
 from agentbook.base.ids import outside_key
-from agentbook.durable.journal.fold import DIED, UNSTORED, Fold, NamedStep, PastCall
+from agentbook.durable.journal.fold import DIED, Fold, NamedStep, PastCall, leaves_unknown
 from agentbook.durable.journal.records import (
     Pause,
     Record,
@@ -48,12 +48,17 @@ class Halted:
         once = start_of(self.call).once
         if once is not None and once.entry is not None:
             return "not_executed"
-        end = self.call.result if isinstance(self.call, PastCall) else self.call.error
-        interruption = end.interrupted if isinstance(end, ToolResult) else None
-        is_unstored = end is not None and end.error is not None and end.error.type in UNSTORED
-        if self.returned or is_unstored or (interruption is not None and interruption.returned):
-            return "returned"
-        return None
+        return "returned" if self.returned or _has_returned(self.call) else None
+
+
+def _has_returned(call: Call) -> bool:
+    if isinstance(call, NamedStep):
+        return call.error is not None and call.error.returned
+    if call.result is None:
+        return False
+    if call.result.interrupted is not None:
+        return call.result.interrupted.returned
+    return leaves_unknown(call.result)  # an error has replaced the result that could not be stored
 
 
 def start_of(call: Call) -> Start:

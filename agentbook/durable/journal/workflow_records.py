@@ -138,7 +138,7 @@ class NamedRecords:
 
         Args:
             raised: the serialized exception, if the code receives it.
-            metadata: the call's description, if the step has no intent that holds it.
+            metadata: further fields of the record, such as the call's description if no intent holds it.
         """
         fields = _present(name=name, error=error_info(error), outcome=outcome, raised=raised) | {**(metadata or {})}
         return await self.writer.append(StepError.model_validate(fields))

@@ -20,7 +20,7 @@ from support.deadlines import NEVER
 from support.processes import environment, wait_until
 
 from agentbook import Agent, Budget, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
-from agentbook.base.errors import OutcomeUnknown, RunHalted, SagaAborted
+from agentbook.base.errors import OutcomeUnknown, RunHalted, SagaAborted, ValueNotJournalable
 
 RUN = "order-1042"
 COMMAND = re.compile(r"book\.get\('[^']+'\)\.\w+\((?:[^()]|\([^()]*\))*\)")
@@ -117,6 +117,14 @@ def unknown_tool(host, book):
 @says("charge may or may not have happened", "it returned, but late", "it may repeat another call: see the log")
 def unknown_tool_whose_error_sounds_like_ours(words, book):
     return alone(book, clerk(fails_once(OutcomeUnknown(words))))
+
+
+@says("charge may or may not have happened")
+def unknown_step_whose_error_has_our_type(book):
+    error = ValueNotJournalable("the report", "it is a lock")
+    error.__cause__ = TimeoutError("the bank did not answer")
+    charge = fails_once(error)
+    return in_workflow(book, lambda run: run.step("charge", charge))
 
 
 @says("charge was not executed")
@@ -281,6 +289,15 @@ def test_a_halt_has_at_most_five_lines_and_its_command_continues_the_run(book, p
     assert words in message
     paste_commands(book, message)
     wait()
+
+
+def test_a_tool_with_an_unstorable_result_is_known_to_have_happened_after_its_run_has_continued(book):
+    @tool(replay="unsafe")
+    def charge():
+        return threading.Lock()
+
+    alone(book, Agent("clerk", model=ScriptedModel([ToolCall("charge", {}), "Paid."]), tools=[charge]))()
+    assert [(item.kind, item.known) for item in book.get(RUN).pending()] == [("unknown", "returned")]
 
 
 def test_many_unknown_outcomes_are_explained_one_at_a_time(book):
