@@ -180,7 +180,8 @@ class HookRunner:
         delay = None
         with storage.unless_unreadable(run_id):
             run = storage.decode_snapshot(delivery.data, run_id)
-            if run.parent is None and run.unfinished:  # a sub-agent's items are listed under its root
+            # A sub-agent's items are listed under its root, and the user knows of a pause.
+            if run.parent is None and run.unfinished and not run.step.paused:
                 may_have_call_in_flight = run.ended and await has_holder(self._connection, run.run)
                 async with self._one_at_a_time:
                     delivered = await self._deliver(run, delivery.seq)

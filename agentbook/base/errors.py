@@ -30,6 +30,7 @@ The package exports the unmarked classes. The classes marked with ``·`` are int
     ├── RunHalted                       a run needs an operator or a code fix
     │   └── LimitReached
     ├── RunWaiting
+    │   └── RunPaused ·
     ├── RunCancelledError
     ├── InputsQueued
     ├── OutcomeUnknown                  raised by a tool or step: the effect may have happened
@@ -475,6 +476,8 @@ class LimitReached(RunHalted):
 class RunWaiting(AgentbookError):
     """A run is waiting for an answer, an input or a timer. Raised by ``run.wait(until="pause")``.
 
+    For a run that is paused because its cell was interrupted, a plain ``run.wait()`` raises it too.
+
     Attributes:
         run: The run id.
         waiting_for: A description of the wait, for example ``for an answer``.
@@ -498,6 +501,15 @@ class RunWaiting(AgentbookError):
         self.run = run
         self.waiting_for = waiting_for
         self.questions = tuple(questions)
+
+
+class RunPaused(RunWaiting):
+    """A run waits for the user to continue it, because its cell was interrupted. Every `Run.wait` raises this."""
+
+    def __init__(self, run: str) -> None:
+        super().__init__(run, "for you to continue it")
+        advice = f"To continue, run that cell again, or call {handle_code(run)}.resume()."
+        self.args = (f"Run {run} is paused, because its cell was interrupted. {advice}",)
 
 
 class RunCancelledError(AgentbookError):

@@ -1,4 +1,4 @@
-"""Stop an answer and keep the conversation (internals/runs.md, Stopping an answer).
+"""Stop or pause an answer, and keep the conversation (internals/runs.md, Stopping an answer).
 
 The holder releases the run as in a graceful shutdown. The next delivery replays the turn with `gate.refuse_new_call`.
 **A stop decides nothing about a call that has started**: the replay applies the same rules as after a crash, so an
@@ -11,7 +11,7 @@ from agentbook.agents.worker.turn import Turn
 from agentbook.base.errors import InputsQueued, ToolError
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.reuse_ports import CopiedStop
-from agentbook.durable.journal.records import Stopped
+from agentbook.durable.journal.records import Pause, Stopped
 from agentbook.durable.journal.unknown_outcomes import may_have_happened_in, start_of
 from agentbook.durable.runs.snapshots import StopRequest
 
@@ -38,8 +38,17 @@ async def record_stop(turn: Turn, stop: StopRequest | None = None) -> Stopped:
             return Stopped()
         return await writer.append(Stopped(by=before.by, text=before.text, after_error=before.after_error))
     text = turn.previews.unrecorded_text()
-    await turn.record_known(by_stop=True)
+    await turn.record_known(by="stop")
     return await writer.append(Stopped(by=stop.by, text=text, after_error=stop.after_error))
+
+
+async def record_pause(turn: Turn) -> None:
+    """End the claim of a run that the user has paused, and raise the signal for that, unless the turn has ended."""
+    text = turn.previews.unrecorded_text()
+    await turn.record_known(by="pause")
+    ended = await turn.end_with(Pause(reason="interrupt", text=text or None, head=turn.claim.writer.fold.head or 0))
+    if ended is not None:
+        raise ended
 
 
 async def end_stopped(turn: Turn) -> None:

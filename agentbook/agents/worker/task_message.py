@@ -10,7 +10,8 @@ from agentbook.durable.runs import storage
 from agentbook.durable.runs.events import Dispatch
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.storage import Versioned
-from agentbook.durable.runs.transitions import halted
+from agentbook.durable.runs.timers import now_of
+from agentbook.durable.runs.transitions import halted, waiting
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.reading import Delivery
 
@@ -73,6 +74,12 @@ class TaskMessage:
     async def save_halted(self, current: Versioned, why: str, *, lacks_code: bool = False) -> bool:
         snapshot = halted(current.snapshot, why).with_step(lacks_code=lacks_code)
         return await storage.save(self._connection, snapshot, current.seq) is not None
+
+    async def wait_for_user(self, current: Versioned) -> Settlement:
+        """Let a paused run wait instead of executing it. If the run has changed meanwhile, the task comes again."""
+        snapshot = waiting(current.snapshot, None, now_of(self._connection))
+        saved = await storage.save(self._connection, snapshot, current.seq)
+        return Settlement.NAK if saved is None else Settlement.ACK
 
     async def settle(self, settlement: Settlement) -> None:
         if settlement is Settlement.ACK:

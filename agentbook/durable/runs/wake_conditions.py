@@ -53,13 +53,14 @@ class Arrival:
 def message_wakes(step: StepSnapshot, message: Arrival) -> bool:
     """Return whether the run is waiting for this message's mode or question.
 
-    Any other message does not wake the run, and stays queued until a turn reads it.
+    Any other message does not wake the run, and stays queued until a turn reads it. So does an answer during a pause,
+    because the run's other questions must stay open.
     """
     wait = step.wait
     if step.status != "waiting" or step.waits_for != "wait" or wait is None:
         return False
     if message.mode == "answer":
-        return message.request_id.removeprefix("answer:") in (wait.questions or ())
+        return not step.paused and message.request_id.removeprefix("answer:") in (wait.questions or ())
     return message.mode in (wait.modes or ())
 
 
@@ -106,7 +107,7 @@ def timers_of(run: RunSnapshot, *, earlier: bool = False) -> Iterator[Wake]:
 
 
 def lasts_until(step: StepSnapshot) -> str | None:
-    if step.loop is None or step.loop.max_duration is None or step.first_dispatch is None:
+    if step.loop is None or step.loop.max_duration is None or step.first_dispatch is None or step.paused:
         return None
     return later(step.first_dispatch, step.loop.max_duration)
 

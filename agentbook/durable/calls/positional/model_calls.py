@@ -187,9 +187,12 @@ class ModelCalls:
             await self._writer.append(self._unanswered, what="a failed request whose error the code has caught")
         self._unanswered = None
 
-    async def record_cancelled(self) -> None:
-        """Record the requests that a stop or a cancellation has interrupted, which the provider may bill."""
+    async def record_cancelled(self, *, paused: bool = False) -> None:
+        """Record the requests that a stop, a pause or a cancellation has interrupted, which the provider may bill."""
         while self._cancelled and self._writer.fold.closed_by is None:
             record, parts = self._cancelled.pop(0)
             record = record.model_copy(update=self._writer.fold.request_fields(parts))
+            if paused:
+                error = ErrorInfo(type="Paused", message="the run was paused before this request finished")
+                record = record.model_copy(update={"error": error, "paused": True})
             await self._writer.append(record, what=f"a stopped request of {record.model}")

@@ -83,13 +83,17 @@ _MISMATCH_REASONS = ("replay_mismatch", "call_limit")
 """The reasons of errors that changed code causes. The run halts until the code matches its journal again."""
 
 
+UserAction = Literal["stop", "pause"]
+"""What a user has done to make a holder release its run."""
+
+
 class SubAgentsPort(AgentsPort, Protocol):
     """The sub-agents of a turn. `SubAgents` implements it, and executes each of their turns as another `Turn`."""
 
     async def claim_open(self, journal: TurnJournal) -> None: ...
     async def end_left(self, journal: TurnJournal) -> None: ...
     async def close_interrupted_calls(self) -> None: ...
-    async def record_known(self, *, by_stop: bool = False) -> None: ...
+    async def record_known(self, *, by: UserAction | None = None) -> None: ...
     def stop(self, signal: Signal | None) -> None: ...
     def writers(self) -> list[Writer]: ...
 
@@ -472,16 +476,16 @@ class TurnJournal:
             with suppress(Fenced):  # by a newer run or a purge. No replay needs these records
                 await self.requests.record_cancelled()
 
-    async def record_known(self, *, by_stop: bool = False) -> None:
+    async def record_known(self, *, by: UserAction | None = None) -> None:
         """Before the run is released, record what only this holder knows: results, and calls that never started.
 
-        If it is released `by_stop`, that includes the cancelled model requests, which the provider may bill.
+        If it is released `by` the user, that includes the cancelled model requests, which the provider may bill.
         """
         if self.writer.ended_by is not None:
             return
         await self.runner.record_known()
-        if by_stop:
-            await self.requests.record_cancelled()
+        if by is not None:
+            await self.requests.record_cancelled(paused=by == "pause")
 
     async def block(self, signals: Sequence[Paused]) -> Paused:
         """Record one pause for the signals of blocked calls. Return the strongest signal, linked to that pause."""
