@@ -70,22 +70,27 @@ def gates(lab):
 
 
 @pytest.mark.parametrize(
-    ("gate", "cell", "notice", "answer"),
+    ("gate", "cell", "notice"),
     [
-        ("button-turn", "%%turn holder --run {0} --wait\n{0}", "Stopped the answer of run {0}.", None),
-        ("button-call", "book.start(holder, '{0}', run_id='{0}').wait()", "Run {0} continues without this", "done"),
+        ("button-turn", "%%turn holder --run {0} --wait\n{0}", "Paused run {0}."),
+        ("button-call", "book.start(holder, '{0}', run_id='{0}').wait()", "Run {0} continues without this"),
     ],
 )
-def test_the_stop_button_stops_a_turn_and_only_frees_another_wait(open_cells, gates, gate, cell, notice, answer):
+def test_the_stop_button_pauses_a_turn_and_only_frees_another_wait(open_cells, gates, gate, cell, notice):
     page = open_cells(cell.format(gate), f"answer = await book.get('{gate}')\nprint('the answer is', answer)")
     page.run_all()
     gates.await_tool(gate)
     waiting = page.cells.nth(1)
     page.interrupt_cell(waiting)
     waiting.get_by_text(notice.format(gate)).wait_for()
+    if gate == "button-turn":
+        card = page.chat(gate)
+        expect(card.get_by_placeholder("Stop this answer")).to_be_visible()
+        card.get_by_role("button", name="Continue").click()
+        expect(card.get_by_placeholder("Steer the agent")).to_be_visible()
     gates.open(gate)
     page.run_cell("answer =")
-    page.page.get_by_text(f"the answer is {answer}").wait_for()
+    page.page.get_by_text("the answer is done").wait_for()
 
 
 def test_the_table_follows_the_run_and_the_slider_goes_back(open_cells, gates, shoot):

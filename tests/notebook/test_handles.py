@@ -12,10 +12,10 @@ def ipykernel(request):
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _patient_stops(kernel):
-    """Let an interrupted cell wait until its answer has ended, however slow the machine is."""
+def _patient_pauses(kernel):
+    """Let an interrupted cell wait until its run has paused, however slow the machine is."""
     kernel.execute("from agentbook.notebook import cell_waiting")
-    kernel.execute("cell_waiting._STOP_SECONDS = cell_waiting._ENDING_SECONDS = DEADLINE")
+    kernel.execute("cell_waiting._PAUSE_SECONDS = cell_waiting._ENDING_SECONDS = DEADLINE")
 
 
 def test_kernel_has_the_requested_version(kernel, ipykernel):
@@ -137,28 +137,21 @@ def test_interrupt_frees_the_waiting_cell_and_the_run_continues(kernel, code, ga
     assert kernel.value(code) == "'done'"
 
 
-@pytest.mark.rule("an-interrupt-stops-the-answer")
-def test_an_interrupt_stops_the_answer_of_a_turn_that_waits_and_says_how_to_continue(kernel, ledger):
-    code = "%%turn holder --run cut-turn --wait\ncut-turn"
-    cell = kernel.begin(code)
-    kernel.until(lambda: ledger.starts()["hold", "cut-turn"])
-    kernel.interrupt()
-    advice = "To continue, edit the cell, or send a message: %followup cut-turn TEXT"
-    assert cell.wait().errors == [f"Stopped the answer of run cut-turn.\n{advice}"]
-    assert "Not checked, because the answer was stopped" in kernel.execute(code.replace(" --wait", "")).card
-    assert kernel.execute("%followup cut-turn --wait Continue.").answer == "done"
-
-
 EARLY_INTERRUPT = "import signal; signal.raise_signal(signal.SIGINT)\n"  # a kernel delivers it at the first await
 
 
-def test_an_interrupt_withdraws_the_follow_ups_that_would_be_answered_next(kernel):
-    start(kernel, "cut-queue", "-o run")
-    kernel.execute("%followup Above.")
-    (error,) = kernel.execute(f"{EARLY_INTERRUPT}%followup --wait Own.").errors
-    assert "run its cell with --again" in error
-    assert kernel.value("[item.state for item in run.inputs()]") == "['withdrawn', 'withdrawn']"
-    assert kernel.value("run.wait() is None") == "True"
+def test_only_the_cell_with_the_last_message_ends_a_pause(kernel):
+    above = ["%%turn holder --run cut-queue -o run\ncut-queue", "%resume"]
+    for number, code in enumerate(above):
+        kernel.execute(code, cellId=f"above-{number}")
+    (error,) = kernel.execute(f"{EARLY_INTERRUPT}%followup --wait Own.", cellId="own").errors
+    assert error.startswith("Paused run cut-queue. To continue, run the cell again.")
+    for number, code in enumerate(above):
+        kernel.execute(code, cellId=f"above-{number}")
+    assert kernel.value("run.info.status_text, [item.state for item in run.inputs()]") == "('paused', ['queued'])"
+    kernel.execute("%followup Own.", cellId="own")
+    assert kernel.value("run.info.status_text") == "'running'"
+    kernel.execute("run.cancel()")
 
 
 def test_an_interrupt_of_an_answered_cell_leaves_a_later_answer_alone(kernel, ledger):
@@ -168,15 +161,15 @@ def test_an_interrupt_of_an_answered_cell_leaves_a_later_answer_alone(kernel, le
     kernel.execute("book.get('cut-late').follow_up('Later.')")
     kernel.until(lambda: ledger.starts()["hold", "cut-late"])
     (error,) = kernel.execute(EARLY_INTERRUPT + turn).errors
-    assert error.startswith("Nothing was stopped")
+    assert error.startswith("Nothing was paused")
     kernel.open_gate("cut-late")
     assert kernel.value("book.get('cut-late').wait()") == "'two'"
 
 
-def test_an_interrupt_says_that_a_run_without_a_stop_continues(kernel):
+def test_an_interrupt_says_that_a_run_without_a_conversation_continues(kernel):
     kernel.execute("book.start(holder, 'no-stop', run_id='no-stop');")
     (error,) = kernel.execute(f"{EARLY_INTERRUPT}%resume no-stop --wait").errors
-    assert error.startswith("Run no-stop may continue without this cell. Cannot stop")
+    assert error.startswith("Run no-stop may continue without this cell. Only a conversation")
     kernel.open_gate("no-stop")
 
 

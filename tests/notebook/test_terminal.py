@@ -123,19 +123,19 @@ def test_an_approval_is_answered_at_a_prompt(terminal):
 def test_ctrl_c_ends_the_wait_and_gives_the_keyboard_back(terminal, wait):
     run = "magic" if "%" in wait else "awaited"
     terminal.execute("from agentbook.notebook import cell_waiting")
-    terminal.execute(f"cell_waiting._STOP_SECONDS = cell_waiting._ENDING_SECONDS = {DEADLINE}")
+    terminal.execute(f"cell_waiting._PAUSE_SECONDS = cell_waiting._ENDING_SECONDS = {DEADLINE}")
     terminal.execute(f"%%turn billing --run {run}\nRefund.\n\n")
     terminal.type(wait.replace("RUN", run))
     terminal.read_until(r"or n REASON\] ")
     terminal.process.sendintr()
     shown = terminal.rest()
     if run == "magic":
-        assert "Stopped the answer of run magic" in shown
+        assert "Paused run magic" in shown
         assert "Traceback" not in shown
     terminal.execute("from agentbook.book.waiting import front_end")
     assert "True" in terminal.execute("print(front_end.keyboard.acquire()); front_end.keyboard.release()")
-    status = "'completed'" if run == "magic" else "'waiting'"
-    assert status in terminal.execute(f"book.get({run!r}).status")
+    status = "'paused'" if run == "magic" else "'needs your answer'"
+    assert status in terminal.execute(f"book.get({run!r}).info.status_text")
 
 
 def test_the_same_follow_up_goes_to_each_conversation_that_it_follows(terminal):

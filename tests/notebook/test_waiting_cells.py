@@ -14,7 +14,7 @@ import agentbook.notebook.widgets
 from agentbook.notebook import cell_waiting
 
 agentbook.book.waiting.prompts._CARD_SECONDS = 0.1
-cell_waiting._STOP_SECONDS = cell_waiting._ENDING_SECONDS = DEADLINE
+cell_waiting._PAUSE_SECONDS = cell_waiting._ENDING_SECONDS = DEADLINE
 
 
 @tool(replay="unsafe", approve=True)
@@ -93,13 +93,13 @@ def test_a_cell_that_has_waited_is_saved_with_its_answer(kernel, run, wait):
     assert "clear_output" not in [output.kind for output in cell.outputs]
 
 
-def test_an_interrupted_wait_is_saved_with_the_calls_so_far_and_its_stop(kernel, ledger, run):
+def test_an_interrupted_wait_is_saved_with_the_calls_so_far_and_its_pause(kernel, ledger, run):
     cell = kernel.begin(WAITS["magic"].replace("RUN", run))
     kernel.until(lambda: ledger.starts()["hold", run])
     kernel.interrupt()
-    assert cell.wait().errors[0].startswith("Stopped the answer")
+    assert cell.wait().errors[0].startswith("Paused run")
     assert_saved_once(cell, "paid")
-    assert_saved_once(cell, "answer stopped")
+    assert_saved_once(cell, "Paused, because the cell was interrupted")
 
 
 def test_a_failed_wait_is_saved_with_its_reason(kernel, run):

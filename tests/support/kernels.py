@@ -16,6 +16,7 @@ from pathlib import Path
 
 import psutil
 import zmq
+from jupyter_client.manager import KernelManager
 from jupyter_client.session import Session
 
 from agentbook.base import system
@@ -88,7 +89,9 @@ class Kernel:
                 stdout=log,
                 stderr=log,
             )
-        ports = self.until(lambda: self._connection_info(file))
+        return self._connect(self.until(lambda: self._connection_info(file)))
+
+    def _connect(self, ports: dict) -> Kernel:
         self._session = Session(key=ports["key"].encode())
         self._context = zmq.Context()
         self._shell = self._context.socket(zmq.DEALER)
@@ -157,6 +160,10 @@ class Kernel:
         self.until(lambda: self._stdin.poll(20))
         return self._session.recv(self._stdin)[1]
 
+    @property
+    def is_prompting(self) -> bool:
+        return bool(self._stdin.poll(0))
+
     def type(self, prompt: dict | None, line: str) -> None:
         """Answer an input request. Some front ends do not say which one."""
         self._session.send(self._stdin, "input_reply", {"value": line}, parent=prompt)
@@ -187,6 +194,9 @@ class Kernel:
         self._process.kill()
         self._process.wait()
         self._process = None
+        self._disconnect()
+
+    def _disconnect(self) -> None:
         if self._open:
             self._open = False
             self._listening.join()
@@ -258,6 +268,35 @@ class Kernel:
                     self.heard.append(Heard(time.monotonic(), message["msg_type"], parent, message["content"]))
                     self._news.notify_all()
         socket.close(linger=0)
+
+
+class ManagedKernel(Kernel):
+    """A kernel that Jupyter's own manager starts and restarts."""
+
+    def start(self) -> Kernel:
+        self._manager = KernelManager(connection_file=str(self.folder / f"kernel-{time.monotonic_ns()}.json"))
+        self._log = (self.folder / "kernel.log").open("ab")
+        self._manager.start_kernel(cwd=self.folder, env=self._environment, stdout=self._log, stderr=self._log)
+        return self._attach()
+
+    def _attach(self) -> Kernel:
+        self._process = self._manager.provisioner.process
+        self.heard.clear()
+        return self._connect(json.loads(Path(self._manager.connection_file).read_text()))
+
+    def restart(self, *, killed: bool = False) -> None:
+        """Restart Kernel, which starts with an interrupt. With `killed`, SIGKILL comes first."""
+        if killed:
+            self._manager.signal_kernel(signal.SIGKILL)
+            self.died()
+        self._manager.restart_kernel(now=killed)
+        self._disconnect()
+        self._attach()
+
+    def stop(self) -> None:
+        super().stop()
+        self._manager.shutdown_kernel(now=True)
+        self._log.close()
 
 
 class Cell:

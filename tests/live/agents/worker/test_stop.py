@@ -1,8 +1,9 @@
-"""`Run.stop` ends an answer and keeps the conversation, with our `Agent` and with a Pydantic AI agent."""
+"""A stop ends an answer and a pause holds it back, with our `Agent` and with a Pydantic AI agent."""
 
 import asyncio
 import json
 import threading
+from datetime import timedelta
 
 import pydantic_ai
 import pytest
@@ -21,6 +22,7 @@ from agentbook import (
     tool,
 )
 from agentbook.base.errors import AnswerStopped
+from agentbook.durable.runs import control
 from agentbook.testing import assert_replays
 
 NOTE = ("user", AnswerStopped.note)
@@ -50,6 +52,7 @@ class Desk:
         async def wire() -> str:
             """Wire money."""
             self.started.append("wire")
+            return "wired"
 
         if kind == "ours":
             tools = [
@@ -264,3 +267,94 @@ def test_only_a_conversation_can_be_stopped(book, options):
         run.stop()
     assert refusal.value.reason == "not_stoppable"
     run.cancel()
+
+
+def pause(run):
+    """Pause a run as the interrupt of its cell does, and wait until its holder has released it."""
+    core = run.book.core
+    assert core.service.call(control.pause, core.connection, run.id)
+    assert_paused(run)
+
+
+def assert_paused(run):
+    with pytest.raises(RunWaiting, match="is paused"):
+        run.wait()
+
+
+def test_a_paused_reply_keeps_its_text_until_it_is_requested_again(book, kind):
+    desk = Desk(kind)
+    run = desk.start(book, "ramble")
+    pause(run)
+    assert [entry.text for entry in run.chat.entries if entry.kind == "agent"] == ["Once upon"]
+    assert ([ask.kind for ask in run.chat.asks], run.calls()["1.0"].origin) == (["paused"], "interrupted")
+    assert [entry.reason for entry in book.resume_all().skipped] == ["paused"]
+    assert run.resume() == "dispatched"
+    assert desk.busy.acquire(timeout=DEADLINE)
+    assert [entry.text for entry in run.chat.entries if entry.kind == "agent"] == []
+    run.cancel()
+
+
+def test_another_process_pauses_a_run_after_its_unsafe_call(new_book, kind, monkeypatch, turn_closing):
+    monkeypatch.setattr(Settings, "grace_period", NEVER)
+    desk = Desk(kind)
+    run = desk.start(new_book(), "call pay")
+    other = new_book().core
+    other.service.call(control.pause, other.connection, run.id)
+    assert turn_closing.wait(DEADLINE)
+    desk.may_finish.set()
+    assert_paused(run)
+    assert (run.calls()["1.1"].status, desk.read) == ("completed", [("user", "call pay")])
+    run.resume()
+    assert (run.wait(), desk.started) == ("OK", ["pay"])
+    assert_replays(run, desk.agent)
+
+
+def test_a_denial_does_not_end_a_pause_and_an_approval_does(book, kind):
+    desk = Desk(kind)
+    run = desk.start(book, "call wire wire", busy=0)
+    first, second = run.pending(DEADLINE)
+    pause(run)
+    run.deny(first.subject)
+    assert_paused(run)
+    assert [item.subject for item in run.pending()] == [second.subject]
+    run.approve(second.subject)
+    assert (run.wait(), desk.started) == ("OK", ["wire"])
+
+
+@pytest.mark.parametrize("presses_stop", [True, False])
+def test_a_stop_or_a_new_message_ends_a_paused_answer_and_withdraws_its_follow_ups(book, kind, presses_stop):
+    desk = Desk(kind)
+    run = desk.start(book, "ramble")
+    run.follow_up("call wire", request_id="queued")
+    pause(run)
+    run.follow_up("call wire", request_id="queued")
+    assert_paused(run)
+    if presses_stop:
+        assert run.stop()
+    run.follow_up("No.")
+    assert run.wait() == "OK"
+    assert (run.inputs()[0].state, desk.read[-2:]) == ("withdrawn", [NOTE, ("user", "No.")])
+
+
+def test_a_run_that_was_paused_without_a_holder_starts_nothing_in_the_next_process(new_book):
+    desk, first = Desk("ours"), new_book()
+    run_id = desk.start(first, "ramble").id
+    first.close()
+    second = new_book()
+    second.core.service.call(control.pause, second.core.connection, run_id)
+    desk.read = []
+    run = second.start(desk.agent, "ramble", run_id=run_id, conversation=True)
+    assert_paused(run)
+    assert desk.read == []
+    run.cancel()
+
+
+def test_a_pause_does_not_count_towards_max_duration(new_book, clock):
+    desk = Desk("ours")
+    desk.agent = Agent("desk", model=desk.ours, tools=desk.agent.tools, max_duration=60)
+    run = desk.start(new_book(clock=clock), "call wire", busy=0)
+    (approval,) = run.pending(DEADLINE)
+    pause(run)
+    clock.advance(timedelta(hours=1))
+    run.approve(approval.subject)
+    assert run.wait() == "OK"
