@@ -141,7 +141,7 @@ def _notes(call: Call) -> Iterator[Mark]:
         elif event.kind == "interrupted":
             if call.replay == "unsafe":
                 yield Mark("may have happened: not run again", "bad")
-        elif event.error and call.origin != "stopped":
+        elif event.error and "stopped" not in (call.origin, event.kind):
             failure = words.failed(event.error, event.kind)
             tone, retry = words.RETRIES[event.retry] if event.retry else ("bad", "")
             if event.retry == "due" and isinstance(record, FailedRequest):

@@ -9,6 +9,7 @@ import pydantic_ai
 import pytest
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from support.deadlines import DEADLINE, NEVER
+from support.processes import wait_until
 
 from agentbook import (
     Agent,
@@ -294,19 +295,38 @@ def test_a_paused_reply_keeps_its_text_until_it_is_requested_again(book, kind):
     run.cancel()
 
 
-def test_another_process_pauses_a_run_after_its_unsafe_call(new_book, kind, monkeypatch, turn_closing):
+@pytest.mark.parametrize("is_hasty", [False, True])
+def test_another_process_pauses_a_run_after_its_unsafe_call(new_book, kind, monkeypatch, turn_closing, is_hasty):
     monkeypatch.setattr(Settings, "grace_period", NEVER)
     desk = Desk(kind)
     run = desk.start(new_book(), "call pay")
     other = new_book().core
     other.service.call(control.pause, other.connection, run.id)
     assert turn_closing.wait(DEADLINE)
-    desk.may_finish.set()
-    assert_paused(run)
-    assert (run.calls()["1.1"].status, desk.read) == ("completed", [("user", "call pay")])
-    run.resume()
+    if is_hasty:
+        run.resume()
+        desk.may_finish.set()
+    else:
+        desk.may_finish.set()
+        assert_paused(run)
+        assert (run.calls()["1.1"].status, desk.read) == ("completed", [("user", "call pay")])
+        run.resume()
     assert (run.wait(), desk.started) == ("OK", ["pay"])
     assert_replays(run, desk.agent)
+
+
+@pytest.mark.parametrize("work", ["ramble", "call search"])
+def test_pauses_of_a_sub_agent_do_not_count_as_crashes(new_book, kind, work):
+    desk = Desk(kind)
+    model = ScriptedModel([ToolCall("ask", {"input": work})])
+    desk.agent = Agent("boss", model=model, tools=[sub_agent("ask", "Ask.", desk.agent)])
+    run = desk.start(new_book(restart_limit=1), "Go.")
+    for _ in range(3):
+        pause(run)
+        run.resume()
+        wait_until(lambda: desk.busy.acquire(blocking=False) or run.status == "halted")
+        assert run.status == "running"
+    run.cancel()
 
 
 def test_a_denial_does_not_end_a_pause_and_an_approval_does(book, kind):
