@@ -30,6 +30,7 @@ The package exports the unmarked classes. The classes marked with ``·`` are int
     ├── RunHalted                       a run needs an operator or a code fix
     │   └── LimitReached
     ├── RunWaiting
+    ├── RunStopped
     ├── RunCancelledError
     ├── InputsQueued
     ├── OutcomeUnknown                  raised by a tool or step: the effect may have happened
@@ -133,6 +134,7 @@ __all__ = [
     "RunFailed",
     "RunHalted",
     "RunNotFound",
+    "RunStopped",
     "RunWaiting",
     "SagaAborted",
     "ServerError",
@@ -498,6 +500,20 @@ class RunWaiting(AgentbookError):
         self.run = run
         self.waiting_for = waiting_for
         self.questions = tuple(questions)
+
+
+class RunStopped(AgentbookError):
+    """A conversation has no answer, because it was stopped. Raised by `Run.wait` until a message continues it.
+
+    Attributes:
+        run: The run id.
+    """
+
+    def __init__(self, run: str, advice: str = "") -> None:
+        send = f'{handle_code(run)}.follow_up("Go on."), or `%followup {run} Go on.` in a notebook'
+        advice = advice or f"To continue, send a message: {send}."
+        super().__init__(f"The answer of run {run} was stopped. {advice}")
+        self.run = run
 
 
 class RunCancelledError(AgentbookError):

@@ -73,10 +73,11 @@ class RunList(list[RunInfo]):
         return RunList, (list(self), None, self.truncated, self._filtered)  # a book cannot be copied
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
-        counts = dict(Counter(info.status for info in self))
+        lines = tuple(map(_line, self))
+        counts = dict(Counter(line.counted_as for line in lines))
         empty = views.dashboard.NO_MATCH if self._filtered else views.dashboard.NO_RUNS
         query = views.dashboard.RunQuery(empty=empty)
-        table = views.dashboard.Dashboard(tuple(map(_line, self)), counts=counts, query=query, note=self._truncation())
+        table = views.dashboard.Dashboard(lines, counts=counts, query=query, note=self._truncation())
         return _with_tokens(table, self._book, self._tokens)
 
     def _truncation(self) -> str:

@@ -28,7 +28,7 @@ from agentbook.views.untrusted_text import sentence, visible
 from agentbook.views.values import written
 
 MarkTone = Literal["ok", "replayed", "again", "compensated", "bad", "quiet", "running"]
-RunActivity = Literal["running", "waiting", "interrupted"]
+RunActivity = Literal["running", "stopping", "pausing", "waiting", "interrupted"]
 """What has become of a run's calls that have no outcome. Their own records cannot tell."""
 
 LABEL_LENGTH = 60
@@ -205,6 +205,8 @@ def _progress(call: Call, origin: Origin, declared: Replay | None, activity: Run
     """Say what becomes of a call that is in flight. Nothing will start an unsafe one again."""
     if activity == "running":
         return Mark("↻ running again", "running") if origin == "ran again" else RUNNING
+    if activity in words.IN_GRACE_PERIOD:
+        return Mark(f"⋯ {activity}", "running")
     if declared == "unsafe":
         return _origin(call, "outcome unknown")
     return Mark("waiting") if activity == "waiting" else _origin(call, "interrupted")
@@ -230,10 +232,12 @@ def is_in_flight(call: Call, origin: Origin, event: Event) -> bool:
     return is_executed and origin in ("started", "ran again", "continued") and not event.is_outcome
 
 
-def activity_of(status: str, *, no_holder: bool) -> RunActivity:
+def activity_of(status: str, word: str, *, no_holder: bool) -> RunActivity:
     if status in ("waiting", "halted"):
         return "waiting"
-    return "running" if status in AT_WORK and not no_holder else "interrupted"
+    if status not in AT_WORK or no_holder:
+        return "interrupted"
+    return word if word in words.IN_GRACE_PERIOD else "running"
 
 
 def is_time_limit(call: Call) -> bool:

@@ -382,7 +382,8 @@ def test_stop_ends_the_answer_and_the_conversation_continues(served, visit, shoo
     shows(page, "answer stopped", ".ab-log")
     expect(button(page, "Stop")).to_be_hidden()
     shoot(page, "page-stopped-420-light", full_page=True)
-    assert (run.wait(), run.status) == (None, "waiting")
+    shows(page, "stopped", ".ab-top .ab-tone-quiet")
+    assert run.status == "waiting"
     enter(page, "message to the run", "Only the ending.")
     shows(page, "They lived happily.", ".ab-log")
     shows(page, "Once upon a time", ".ab-log")

@@ -105,7 +105,7 @@ def test_an_interrupted_call_that_is_not_approved_does_not_run_again(killed, dec
             assert "may have partly run. It was not run again, because ada denied it" in run.wait()
         elif decision == "stop":
             run.stop()
-            wait_until(lambda: "your turn" in str(run.timeline))
+            wait_until(lambda: run.info.status_text == "stopped")
             assert run.calls().find("2.1/approval").output is False
         else:
             run.cancel()

@@ -3,7 +3,7 @@
 import pytest
 from support.deadlines import DEADLINE
 
-from agentbook import Agent, ScriptedModel, ToolCall, crashlab, tool
+from agentbook import Agent, RunStopped, ScriptedModel, ToolCall, crashlab, tool
 
 
 @pytest.mark.parametrize("second_kill", ["after_result", "after_commit"])
@@ -23,7 +23,8 @@ def test_a_stop_survives_kills_and_reports_the_interrupted_payment(book, tmp_pat
         if fault == "inside_tool":
             assert book.get("r").stop()
     run = book.start(agent, "Pay.", run_id="r", conversation=True)
-    assert run.wait() is None
+    with pytest.raises(RunStopped):
+        run.wait()
     assert "pay" in run.info.warning
     assert [record.kind for record in run.journal() if record.kind in ("model", "stopped")] == ["model", "stopped"]
     run.follow_up("And now?")

@@ -42,6 +42,12 @@ async def record_stop(turn: Turn, stop: StopRequest | None = None) -> Stopped:
     return await writer.append(Stopped(by=stop.by, text=text, after_error=stop.after_error))
 
 
+def keep_stopped(turn: Turn) -> None:
+    """Let a turn that repeats the previous answer, because its message was withdrawn, repeat that answer's stop too."""
+    previous = turn.claim.writer.fold.last_commit
+    turn.state.stopped = previous is not None and previous.stopped
+
+
 async def end_stopped(turn: Turn) -> None:
     """End a stopped turn: the conversation waits for its next message, and a sub-agent fails."""
     journal = await turn.journal()
@@ -56,6 +62,7 @@ async def end_stopped(turn: Turn) -> None:
     unknown_calls = [start_of(earlier.call) for earlier in await turn.earlier_calls() if earlier.status == "unknown"]
     turn.state.unknown_below = [start.name for start in unknown_calls if start.run != turn.run]
     turn.state.answered = True
+    turn.state.stopped = True
     try:
         await turn.continue_(until_input=True)
     except InputsQueued:

@@ -18,9 +18,8 @@ from agentbook.base.optional_libraries import require_pandas
 from agentbook.book.batches.comparison import BatchComparison, compare_batches, kind_of
 from agentbook.book.reading.export import LoadedRun
 from agentbook.book.run import Run, as_loaded
-from agentbook.durable.journal.records import Stopped
 from agentbook.durable.runs.snapshots import RunSnapshot
-from agentbook.durable.runs.status_words import word_of
+from agentbook.durable.runs.status_words import is_stopped, word_of
 from agentbook.history.calls import Call, usage_of
 from agentbook.history.exchanges import by_answer, by_message, is_follow_up
 from agentbook.models.messages import FINAL_ANSWER
@@ -214,16 +213,13 @@ def _read_run(handle: Comparable, message: str | None = None) -> _ComparedRun:
     run = as_loaded(handle)
     snapshot = run.snapshot.shown
     calls = [call for call in run.calls() if not _repeats_answer(call)]
-    if snapshot.status == "completed":
+    if snapshot.status == "completed" and not is_stopped(snapshot):
         output = run.output(plain=True)
         answer = output
     else:
         output = None
         answer = _result_without_output(snapshot, calls)
     history = run.timeline.history
-    last_call = max((call.seqs[0] for call in calls), default=0)
-    if any(isinstance(event.record, Stopped) and event.seq > last_call for event in history.events):
-        answer = "(stopped)"
     seconds = history.totals.seconds
     whole = _ComparedRun(snapshot.run, snapshot, _setup_of(snapshot, calls), calls, output, answer, seconds)
     exchanges = by_message(calls)
@@ -271,9 +267,9 @@ def _setup_of(snapshot: RunSnapshot, calls: Sequence[Call]) -> dict[str, dict[st
 
 def _result_without_output(snapshot: RunSnapshot, calls: Sequence[Call]) -> object:
     """Return the last answer of a conversation that waits for a message, and otherwise the run's status."""
-    if words.status(snapshot.status, snapshot.step.wait) == words.YOUR_TURN:
+    status = word_of(snapshot)
+    if status == words.YOUR_TURN:
         return _last_reply(calls)
-    status = words.status(snapshot.status)
     if snapshot.replaced:
         return "(replaced before it had answered)"
     cause = facts_of(snapshot).cause

@@ -30,8 +30,10 @@ from agentbook.durable.runs.children import children_in
 from agentbook.durable.runs.consumer import SERVER_ERRORS
 from agentbook.durable.runs.run_index import IndexEntry
 from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.durable.runs.status_words import word_of
 from agentbook.jetstream.client.streams import JOURNAL, RUNS, stored_bytes
 from agentbook.views import markdown
+from agentbook.views.chat.types import Ask
 from agentbook.views.dashboard import Dashboard, RunLine, RunQuery, dashboard, in_one_line, line_of
 
 log = logging.getLogger(__name__)
@@ -220,7 +222,7 @@ class LiveRuns:
             self._lines[run] = line_of(snapshot, self._total(run))
             self._runs[run] = snapshot
             if asks and self._may_ask(run):  # keep them until they are reloaded: a user may be typing an answer
-                self._update(run, asks=asks)
+                self._set_asks(run, asks)
             self._asks_read.discard(run)
             self._answers_read.discard(run)
         self._stored[run] = stored.seq
@@ -230,6 +232,9 @@ class LiveRuns:
         if line != self._lines[run]:
             self._lines[run] = line
             self._changed.set()
+
+    def _set_asks(self, run: str, asks: tuple[Ask, ...]) -> None:
+        self._update(run, asks=asks, status_text=word_of(self._runs[run], is_asking=bool(asks)))
 
     def _may_ask(self, run: str) -> bool:
         snapshot = self._runs[run]
@@ -284,7 +289,7 @@ class LiveRuns:
                 log.debug("run %s: could not read its pending requests, will retry: %s", run, error)
                 continue
             if self._runs.get(run) is snapshot:
-                self._update(run, asks=asks)
+                self._set_asks(run, asks)
         self._asks_took += time.monotonic() - started
 
     async def _read_answers(self) -> None:

@@ -15,6 +15,7 @@ from rich.text import Text
 from agentbook.book import Run
 from agentbook.book.live.presenters import RunViews
 from agentbook.views.chat.drafts import InFlight
+from agentbook.views.words import IN_GRACE_PERIOD
 
 _POLL_SECONDS = 0.1
 _MARGIN = "    │ "
@@ -39,7 +40,7 @@ def showing_calls(run: Run, console: Console) -> Generator[None]:
 
     def write() -> None:
         while not ended.wait(_POLL_SECONDS):
-            log.update(views.chat.in_flight)
+            log.update(views.chat.in_flight, views.chat.chat.head.word)
         log.update(())
 
     views = service.call(follow)
@@ -65,10 +66,12 @@ class _CallLog:
         self._heading = ""
         self._is_in_line = False
 
-    def update(self, calls: Sequence[InFlight]) -> None:
+    def update(self, calls: Sequence[InFlight], word: str = "running") -> None:
+        """Write what is new about the calls in flight. `word` is that of their run."""
         written: dict[str, tuple[str, str]] = {}
         for call in calls:
-            parts = [call.position, call.name or call.name_in_row, call.doing or "running"]
+            doing = word if word in IN_GRACE_PERIOD else call.doing or "running"
+            parts = [call.position, call.name or call.name_in_row, doing]
             heading = " ".join(filter(None, dict.fromkeys(parts)))
             # A progress bar may still redraw the last line.
             text = call.reasoning or call.printed[: call.printed.rfind("\n") + 1]

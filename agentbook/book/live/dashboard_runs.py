@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 from agentbook.durable.runs.run_index import Group, IndexEntry, RunIndex, Segment, read_spans, recount
 from agentbook.durable.runs.snapshots import RunSnapshot, is_judge
+from agentbook.durable.runs.status_words import STOPPED
 from agentbook.jetstream.client.connection import Connection
 from agentbook.views.dashboard import Dashboard, RunLine, UnreadRuns, dashboard, line_of
 from agentbook.views.untrusted_text import visible
@@ -106,6 +107,7 @@ def _placeholder(group: Group, segment: int) -> UnreadRuns:
         created=group.oldest if traits.batch else group.newest,  # a batch lists its oldest run first
         turns=group.turns,
         detail="…" if traits.has_note else "",
+        status_text=STOPPED if traits.is_stopped else "",
         batch=traits.batch,
         size=group.size,
         segment=segment,

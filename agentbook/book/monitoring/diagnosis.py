@@ -14,6 +14,7 @@ from agentbook.durable.runs.engine import DURABLE
 from agentbook.durable.runs.pending import ASKING, Waiting, pending_in
 from agentbook.durable.runs.run_index import RunIndex, unfinished_runs
 from agentbook.durable.runs.snapshots import RunSnapshot, Status
+from agentbook.durable.runs.status_words import STOPPED
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.streams import DEAD, HISTORY
 from agentbook.jetstream.doctor import Check, Verdict
@@ -45,8 +46,8 @@ _UNKNOWN_OUTCOME = _Finding("with a call whose outcome is unknown", _PENDING, "f
 
 async def count_runs(connection: Connection) -> dict[str, int]:
     index = await RunIndex.read(connection)
-    counts = index.counts()
-    return {status: counts[status] for status in COUNTED}
+    counts = index.counts(stopped_apart=True)
+    return {name: counts[name] for name in (*COUNTED, STOPPED)}
 
 
 async def examine_runs(connection: Connection, seconds: float = 4.0) -> list[Check]:

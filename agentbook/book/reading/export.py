@@ -34,6 +34,7 @@ from agentbook.durable.journal.state_fold import state_fold, stored_values_in
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
 from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.durable.runs.status_words import STOPPED, is_stopped
 from agentbook.history.calls import Call
 from agentbook.history.run_history import History
 from agentbook.history.story import call_tree
@@ -361,8 +362,9 @@ class LoadedRun(Readable):
                 that needs them is returned as plain data. It also lifts the limit on a value's expansion. Use this only
                 for your own files.
         """
-        if self.status != "completed":
-            raise JournalError(f"Run {self.id} has no output: it was {self.status} when it was exported.")
+        state = STOPPED if is_stopped(self.snapshot) else self.status
+        if state != "completed":
+            raise JournalError(f"Run {self.id} has no output: it was {state} when it was exported.")
         read = codec.plain if plain else codec.decode
         if trusted:
             return read(self._output())

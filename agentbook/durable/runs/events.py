@@ -41,6 +41,7 @@ class StepEvent(BaseModel):
         retry_after: delay in seconds that the failure requests before the next attempt.
         inputs: ids of the inputs that the turn placed.
         doubts: names of unsafe calls whose outcome is unknown although the run completed.
+        stopped: True if a stop has ended the answer.
         state: the state after the turn, for a handler without a journal.
         output: the result, for a handler without a journal.
     """
@@ -64,6 +65,7 @@ class StepEvent(BaseModel):
     wait: Wait | None = None
     inputs: list[str] | None = None
     doubts: list[str] | None = None
+    stopped: bool | None = None
     state: JsonValue = None
     output: JsonValue = None
 
@@ -143,6 +145,7 @@ def event_of(record: Commit | Pause | Resolution) -> StepEvent:
             "reason": record.reason,
             "inputs": record.inputs or None,
             "doubts": record.doubts or None,
+            "stopped": record.stopped or None,
         }
     )
 

@@ -10,7 +10,7 @@ from agentbook.base.errors import UsageError
 from agentbook.base.times import When, parse_time
 from agentbook.durable.journal.records import timestamp
 from agentbook.durable.runs.snapshots import RunSnapshot
-from agentbook.durable.runs.status_words import GROUPS, WORDS
+from agentbook.durable.runs.status_words import FINISHED, GROUPS, STOPPED, WORDS, is_stopped
 
 _SPECIAL = dict.fromkeys(word for words in WORDS.values() for word in words[1:])
 STATUSES = (*(words[0] for words in WORDS.values()), *_SPECIAL, *GROUPS)
@@ -31,6 +31,7 @@ class RunFilter:
     Attributes:
         statuses: the stored statuses that can match. A purged run matches only ``purged``.
         words: if not empty, the special cases that match. Some need a probe, so the reader of the runs checks them.
+        stopped: whether the latest answer was stopped, which the stored status does not tell.
         label: ``name`` or ``name=value``.
         batch: selects the newest run of each of its rows.
         since: the earliest start, inclusive (RFC 3339 UTC).
@@ -46,6 +47,7 @@ class RunFilter:
     since: str | None = None
     until: str | None = None
     after: tuple[str, str] | None = None
+    stopped: bool | None = None
 
     @classmethod
     def of(
@@ -66,12 +68,17 @@ class RunFilter:
         if start and end and start >= end:
             raise UsageError(f"The period from {start} to {end} is empty: `since` must be earlier than `until`.")
         agent_name = _name(getattr(agent, "name", agent), "agent")
-        return cls(statuses, words, _name(label, "label"), agent_name, _name(batch, "batch"), start, end)
+        stopped = status == STOPPED if status in (STOPPED, FINISHED) else None
+        return cls(
+            statuses, words, _name(label, "label"), agent_name, _name(batch, "batch"), start, end, stopped=stopped
+        )
 
     def matches(self, run: RunSnapshot) -> bool:
         if run.parent is not None or not self._has_label(run):
             return False
         if self.batch is not None and run.superseded:
+            return False
+        if self.stopped is not None and self.stopped != is_stopped(run):
             return False
         if self.after is not None and place_of(run) >= self.after:
             return False

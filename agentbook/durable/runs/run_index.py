@@ -29,6 +29,7 @@ from agentbook.base.errors import JournalError
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.filters import RunFilter, place_of
 from agentbook.durable.runs.snapshots import RunSnapshot, is_judge
+from agentbook.durable.runs.status_words import STOPPED, is_stopped
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.refusals import PublishError, Stored
 from agentbook.jetstream.client.streams import MEMO, RUNS
@@ -96,6 +97,7 @@ class Traits(NamedTuple):
     unfinished: bool
     is_auxiliary: bool
     has_note: bool
+    is_stopped: bool = False
 
 
 class Group(NamedTuple):
@@ -165,14 +167,15 @@ class RunIndex:
             await index._save()
         return index
 
-    def counts(self) -> Counter[str]:
-        """Count the runs by the status that is shown."""
+    def counts(self, *, stopped_apart: bool = False) -> Counter[str]:
+        """Count the runs by the status that is shown. With `stopped_apart`, a stopped one counts as ``stopped``."""
         groups = _groups(self.recent.values())
         for segment in self.segments:
             groups += segment.groups
         counts = Counter[str]()
         for group in groups:
-            counts[group.traits.status] += group.size
+            name = STOPPED if stopped_apart and group.traits.is_stopped else group.traits.status
+            counts[name] += group.size
         return counts
 
     async def unfinished(self) -> list[IndexEntry]:
@@ -423,7 +426,7 @@ def _traits(run: RunSnapshot) -> Traits:
     cause = run.final and (run.final.error or run.final.reason)
     has_note = bool(cause or run.step.doubts or run.skipped or run.redacted)
     is_auxiliary = run.superseded or is_judge(run.run, run.title)
-    return Traits(run.shown.status, run.shown_type, run.batch, run.unfinished, is_auxiliary, has_note)
+    return Traits(run.shown.status, run.shown_type, run.batch, run.unfinished, is_auxiliary, has_note, is_stopped(run))
 
 
 class _Candidate(NamedTuple):

@@ -46,6 +46,7 @@ from pydantic import JsonValue
 from agentbook.base.differences import common_prefix_length
 from agentbook.base.ids import CELL_REQUEST, OPENING
 from agentbook.base.notices import printable
+from agentbook.durable.runs.status_words import BETWEEN_ANSWERS
 from agentbook.views import markdown, model_activity, values, words
 from agentbook.views.card import Frame
 from agentbook.views.chat.asks import UNSAFE
@@ -86,6 +87,7 @@ class Chat:
     Attributes:
         rows: the `entries`, and one for each model request.
         finished_at: the sequence of the record that has ended the latest finished exchange; -1 if there is none.
+        stopped_at: the sequences of the commits that have ended a stopped answer.
     """
 
     head: Head
@@ -96,6 +98,7 @@ class Chat:
     frame: Frame = field(default_factory=Frame)
     tries: TryFacts | None = field(default=None, compare=False)
     finished_at: int = field(default=-1, compare=False)
+    stopped_at: tuple[int, ...] = field(default=(), compare=False)
     left_out: LeftOut | None = field(default=None, compare=False)
 
     @cached_property
@@ -149,7 +152,8 @@ def render_html(chat: Chat, tabs: Mapping[str, str] | None = None, *, has_cell: 
         has_cell: False if the reader cannot run the card's cell again.
     """
     frame = chat.frame
-    shown = _html_top(frame) + _html_news(frame, advises_rerun=has_cell and tabs is not None)
+    advises_rerun = has_cell and tabs is not None and chat.head.word not in BETWEEN_ANSWERS
+    shown = _html_top(frame) + _html_news(frame, advises_rerun=advises_rerun)
     sections = {"chat": conversation_html(chat), **(tabs or {})}
     for name, content in sections.items():
         if name == "chat" and frame.tab == "chat":

@@ -17,6 +17,7 @@ from agentbook.history.run_history import History
 from agentbook.history.story import Moment, compensated_call, story_of
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.run_head import Head, with_uncompensated
+from agentbook.views.words import IN_GRACE_PERIOD
 
 LineKind = Literal["call", "record", "fence", "refused", "attempt", "saga", "parallel"]
 
@@ -49,9 +50,13 @@ class RunTree:
                     continue
                 seen.add(call.child)
                 below = child(call.child)
-                if below is not None:
-                    part.history.adopt(call, below.history)
-                    part.children[call.child] = below
+                if below is None:
+                    continue
+                # Only the root's snapshot has the request to stop or to pause.
+                if self.head.word in IN_GRACE_PERIOD and below.head.word == "running":
+                    below = replace(below, head=replace(below.head, word=self.head.word))
+                part.history.adopt(call, below.history)
+                part.children[call.child] = below
         return self
 
     def story(self, since: int = 0) -> list[Moment]:

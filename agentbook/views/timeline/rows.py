@@ -189,10 +189,10 @@ def _show_progress(row: Row, call: Call, line: Line) -> None:
     if call.kind == "question" and status not in TERMINAL:
         row.notes.append(Mark(words.NEEDS_ANSWER, "again"))
         row.command = _how_to_answer(call)
-    activity = activity_of(status, no_holder=line.timeline.facts.no_holder)
+    activity = activity_of(status, line.timeline.head.word, no_holder=line.timeline.facts.no_holder)
     row.cells[process] = describe(call, call.origins[process], activity=activity).status
-    if activity == "running" and is_in_flight(call, call.origin, call.events[-1]):
-        row.took = "running"
+    if activity in ("running", *words.IN_GRACE_PERIOD) and is_in_flight(call, call.origin, call.events[-1]):
+        row.took = activity
 
 
 def _how_to_answer(question: Call) -> str:

@@ -10,7 +10,7 @@ from support.providers.script import Answer, Call
 from support.providers.server import ModelServer
 from support.steered_loops import outline
 
-from agentbook import Agent, FunctionAgent, OperationRejected, RunHalted, journaled_tools
+from agentbook import Agent, FunctionAgent, OperationRejected, RunHalted, RunStopped, journaled_tools
 from agentbook import open as open_book
 from agentbook.book.live.chat_actions import act
 from agentbook.testing import assert_replays
@@ -82,7 +82,8 @@ def test_a_stop_leaves_the_rejected_message_out_and_the_queued_one_is_answered(b
 def test_the_calls_for_a_rejected_message_are_not_repeated_unasked(book, desk):
     run = halted(book.start(desk.agent, "hack a refund", run_id="r", conversation=True))
     run.stop()
-    assert run.wait() is None
+    with pytest.raises(RunStopped):
+        run.wait()
     run.follow_up("Thanks.")
     run.wait()
     assert desk.told == ["Thanks."]

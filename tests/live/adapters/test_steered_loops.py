@@ -17,7 +17,7 @@ from support.providers.server import ModelServer
 from support.steered_loops import outline
 
 import agentbook
-from agentbook import AgentbookWarning, ConfigError, FunctionAgent, RunHalted, journaled, journaled_tools
+from agentbook import AgentbookWarning, ConfigError, FunctionAgent, RunHalted, RunStopped, journaled, journaled_tools
 from agentbook.adapters.any_library import matching
 from agentbook.base.ids import CELL_REQUEST
 from agentbook.testing import assert_replays
@@ -174,7 +174,8 @@ def test_a_stopped_answer_leaves_the_history_as_it_was(desk):
     run = desk.start(desk.support)
     assert desk.is_answering.wait(DEADLINE)
     run.stop()
-    run.wait()
+    with pytest.raises(RunStopped):
+        run.wait()
     desk.may_answer.set()
     approval = _asked_after(run, "Try again.")
     assert desk.told[3] == ["Try again."]

@@ -6,7 +6,7 @@ import pytest
 from support.deadlines import DEADLINE
 from support.processes import wait_until
 
-from agentbook import Agent, ToolCall, compare, tool
+from agentbook import Agent, RunStopped, ToolCall, compare, tool
 from agentbook.base.ids import CELL_REQUEST, OPENING
 from agentbook.book import tries
 from agentbook.book.live.presenters import RunViews
@@ -222,7 +222,8 @@ def test_a_try_says_that_the_previous_one_was_stopped(book):
     first = at_lookup(book)
     first.stop()
     released.set()
-    first.wait(DEADLINE)
+    with pytest.raises(RunStopped):
+        first.wait(DEADLINE)
 
     second = at_lookup(book, "Be brief.")
 

@@ -18,7 +18,7 @@ from support.planned_agents import (
 from support.processes import wait_until
 
 import agentbook
-from agentbook import ConfigError, OperationRejected, ToolCall, UsageError, tool, workflow
+from agentbook import ConfigError, OperationRejected, RunStopped, ToolCall, UsageError, tool, workflow
 from agentbook.base.ids import CELL_REQUEST
 from agentbook.base.wrappers import wrap_foreign
 from agentbook.book import tries
@@ -300,7 +300,8 @@ def test_a_stopped_try_does_not_continue_with_a_steer_of_an_earlier_one(book):
 
     second.stop()
 
-    assert second.wait(DEADLINE) is None
+    with pytest.raises(RunStopped):
+        second.wait(DEADLINE)
     second.follow_up("read only")
     gates["read"].set()
     second.pending(DEADLINE)

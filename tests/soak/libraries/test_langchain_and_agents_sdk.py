@@ -37,6 +37,7 @@ from agentbook import (
     ConfigError,
     FunctionAgent,
     RunHalted,
+    RunStopped,
     journaled,
     journaled_tools,
     workflow,
@@ -311,6 +312,7 @@ def test_a_conversation_continues_after_an_input_guardrail_of_the_sdk_has_trippe
         with pytest.raises(RunHalted, match=r"(?s)InputGuardrailTripwireTriggered.*\.stop\(\)"):
             run.wait()
         run.stop()
-        run.wait()
+        with pytest.raises(RunStopped):
+            run.wait()
         run.follow_up("Thanks.")
         assert (run.wait(), outline(server.asked[-1].body)) == ("Fine.", ["Hello.", "Fine.", "Thanks."])

@@ -18,7 +18,7 @@ from support.documented_code import ROOT
 from support.jupyter_lab import Lab, NotebookPage, choose, chromium
 from support.processes import wait_until
 
-from agentbook import Agent, ProviderModel, RunHalted, crashlab, tool
+from agentbook import Agent, ProviderModel, RunHalted, RunStopped, crashlab, tool
 
 pytestmark = [pytest.mark.anyio]
 
@@ -132,7 +132,8 @@ async def test_a_stop_during_a_stream(book):
     async with aclosing(run.stream()) as events:
         first = await anext(event.text async for event in events if event.kind == "token")
     assert run.stop()
-    assert run.wait(WAIT) is None
+    with pytest.raises(RunStopped):
+        run.wait(WAIT)
     run.follow_up("What is the capital of Norway? Answer in one sentence.")
     assert "Oslo" in run.wait(WAIT)
     assert first in last_request(run)[1].text

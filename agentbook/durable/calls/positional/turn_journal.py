@@ -335,11 +335,13 @@ class TurnJournal:
         inputs: Sequence[str] = (),
         below: Spent | None = None,
         unknown_below: Sequence[str] = (),
+        stopped: bool = False,
     ) -> Commit:
         """End the turn with the record that holds the next action and the state.
 
         Args:
             unknown_below: the names of sub-agents' calls with an unknown outcome, which an answer also reports.
+            stopped: whether a stop has ended the answer.
 
         Raises:
             ReplayMismatch: the journal holds a call that the handler has not made in this execution.
@@ -362,6 +364,8 @@ class TurnJournal:
             unknown_calls = [*may_have_happened_in(fold), *unknown_below]
             if unknown_calls:
                 fields["doubts"] = unknown_calls
+        if stopped:
+            fields["stopped"] = True
         optional = {
             "error": error,
             "retriable": retriable,

@@ -13,7 +13,7 @@ import pytest
 from support.deadlines import DEADLINE, NEVER
 from support.processes import wait_until
 
-from agentbook import Agent, ToolCall, crashlab, handler, tool
+from agentbook import Agent, RunStopped, ToolCall, crashlab, handler, tool
 from agentbook.agents.worker import worker
 from agentbook.agents.worker.time_limits import Stopwatch, end_if_overdue
 from agentbook.base import failpoints
@@ -269,7 +269,8 @@ def test_a_cancellation_between_turns_starts_no_further_turn(book):
 def test_a_stop_between_turns_ends_the_answer_in_the_next_turn(book):
     with held(book, "after_commit", 1, conversation=True) as run:
         assert run.stop()
-    run.wait()
+    with pytest.raises(RunStopped):
+        run.wait()
     assert [record.iteration for record in run.journal() if record.kind == "stopped"] == [2]
 
 

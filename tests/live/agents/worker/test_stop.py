@@ -8,17 +8,21 @@ import pydantic_ai
 import pytest
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from support.deadlines import DEADLINE, NEVER
+from support.processes import wait_until
 
 from agentbook import (
     Agent,
     OperationRejected,
     RunHalted,
+    RunStopped,
     RunWaiting,
     ScriptedModel,
     Settings,
     ToolCall,
+    load,
     sub_agent,
     tool,
+    workflow,
 )
 from agentbook.base.errors import AnswerStopped
 from agentbook.testing import assert_replays
@@ -101,7 +105,8 @@ class Desk:
         return run
 
     def results_read_after(self, run):
-        assert run.wait(DEADLINE) is None
+        with pytest.raises(RunStopped):
+            run.wait(DEADLINE)
         run.follow_up("next")
         assert run.wait(DEADLINE) == "OK"
         assert self.read[-2:] == [NOTE, ("user", "next")]
@@ -159,6 +164,8 @@ def test_an_unsafe_call_finishes_and_a_safe_one_is_interrupted(book, kind, monke
     run = desk.start(book, "call pay search", busy=2)
     assert run.chat.frame.stop
     run.stop()
+    assert (run.chat.frame.state.split()[0], run.info.status_text) == ("stopping", "stopping")
+    assert [entry.note for entry in run.chat.entries if entry.who == "pay"] == ["⋯ stopping"]
     desk.may_finish.set()
     paid, searched = desk.results_read_after(run)
     assert (paid, "stopped" in searched, sorted(desk.started)) == ("paid", True, ["pay", "search"])
@@ -166,11 +173,75 @@ def test_an_unsafe_call_finishes_and_a_safe_one_is_interrupted(book, kind, monke
     assert [run.calls()[position].origin for position in ("1.1", "1.2")] == ["ran", "stopped"]
 
 
+@pytest.mark.rule("stopped-is-a-state")
+def test_a_stopped_answer_reads_stopped_everywhere_until_the_next_one(book, kind, tmp_path):
+    run = Desk(kind).start(book, "ramble")
+    run.stop()
+    with pytest.raises(RunStopped, match=r"follow_up"):
+        run.wait()
+
+    run.export(tmp_path / "run.jsonl")
+    for chat in (run.chat, load(tmp_path / "run.jsonl").chat):
+        assert (chat.frame.state, chat.frame.tone, chat.frame.cancel) == ("stopped", "quiet", False)
+    assert run.chat.box.mode == "follow_up"
+    assert [info.id for info in book.runs("stopped")] == [run.id]
+    assert book.runs("your turn") == []
+
+    run.follow_up("next")
+    assert (run.wait(), run.info.status_text, book.runs("stopped")) == ("OK", "your turn", [])
+
+
+def test_a_withdrawn_message_leaves_the_answer_stopped(new_book, kind):
+    desk, first = Desk(kind), new_book()
+    run = desk.start(first, "ramble")
+    run.stop()
+    with pytest.raises(RunStopped):
+        run.wait()
+    first.close()
+    idle = new_book().get(run.id)  # this book lacks the agent
+    message = idle.follow_up("next")
+    wait_until(lambda: idle.status != "waiting")
+    assert idle.withdraw(message.request_id)
+
+    with pytest.raises(RunStopped):
+        new_book().start(desk.agent, "ramble", run_id=run.id, conversation=True).wait()
+
+
+def test_the_call_of_a_sub_agent_reads_stopping_too(book, monkeypatch):
+    monkeypatch.setattr(Settings, "grace_period", NEVER)
+    desk = Desk("ours")
+    model = ScriptedModel([ToolCall("ask", {"input": "call pay"})])
+    desk.agent = Agent("boss", model=model, tools=[sub_agent("ask", "Ask.", desk.agent)])
+    run = desk.start(book, "Go.")
+    run.stop()
+    notes = [entry.note for entry in run.chat.entries if entry.who == "pay"]
+    desk.may_finish.set()
+    assert notes == ["⋯ stopping"]
+
+
+def test_a_workflow_that_waits_for_a_stopped_answer_halts_until_there_is_one(book):
+    desk = Desk("ours")
+    talk = desk.start(book, "ramble")
+    talk.stop()
+
+    @workflow()
+    async def reader(run, _):
+        return await talk
+
+    run = book.start(reader)
+    with pytest.raises(RunHalted, match="was stopped"):
+        run.wait()
+    talk.follow_up("next")
+    run.resume()
+    assert run.wait() == "OK"
+
+
 def test_a_fork_can_answer_a_stopped_request(book, kind):
     desk = Desk(kind)
     run = desk.start(book, "ramble")
     run.stop()
-    run.wait()
+    with pytest.raises(RunStopped):
+        run.wait()
     assert run.fork(at="1.0", value="The end.", code=desk.agent).wait() == "The end."
 
 
@@ -180,7 +251,8 @@ def test_the_stopped_request_of_a_sub_agent_is_listed(book, kind):
     desk.agent = Agent("boss", model=model, tools=[sub_agent("ask", "Ask.", desk.agent)])
     run = desk.start(book, "Go.")
     run.stop()
-    run.wait()
+    with pytest.raises(RunStopped):
+        run.wait()
     assert run.calls()["1.1/1.0"].origins == {1: "stopped"}
 
 
@@ -189,7 +261,8 @@ def test_an_unsafe_call_that_does_not_finish_is_reported_and_not_repeated(book, 
     desk = Desk(kind)
     run = desk.start(book, "call pay")
     run.stop()
-    assert run.wait() is None
+    with pytest.raises(RunStopped):
+        run.wait()
     assert "pay" in run.info.warning
     assert [text[:15] for text in desk.results_read_after(run)] == ["Outcome unknown"]
     run.follow_up("call pay")
@@ -227,7 +300,8 @@ def test_a_stop_reaches_a_sub_agent_and_reports_its_unknown_call(book, kind):
     run = book.start(Agent("boss", model=model, tools=[helper]), "go", conversation=True)
     assert desk.busy.acquire(timeout=DEADLINE)
     run.stop()
-    assert run.wait() is None
+    with pytest.raises(RunStopped):
+        run.wait()
     assert "pay" in run.info.warning
     run.follow_up("next")
     assert (run.wait(), desk.started) == ("OK", ["pay"])
@@ -252,7 +326,8 @@ def test_a_stop_ends_an_answer_that_is_halted_at_a_limit(book):
     with pytest.raises(RunHalted):
         run.wait()
     run.stop()
-    assert run.wait() is None
+    with pytest.raises(RunStopped):
+        run.wait()
     run.follow_up("next")
     assert run.wait() == "OK"
 
