@@ -270,7 +270,7 @@ def _result_without_output(snapshot: RunSnapshot, calls: Sequence[Call]) -> obje
     status = word_of(snapshot)
     if status == words.YOUR_TURN:
         return _last_reply(calls)
-    if snapshot.replaced:
+    if status == words.REPLACED:
         return "(replaced before it had answered)"
     cause = facts_of(snapshot).cause
     if cause:
