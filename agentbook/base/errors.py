@@ -31,6 +31,7 @@ The package exports the unmarked classes. The classes marked with ``·`` are int
     │   └── LimitReached
     ├── RunWaiting
     │   └── RunPaused ·
+    ├── RunStopped
     ├── RunCancelledError
     ├── InputsQueued
     ├── OutcomeUnknown                  raised by a tool or step: the effect may have happened
@@ -134,6 +135,7 @@ __all__ = [
     "RunFailed",
     "RunHalted",
     "RunNotFound",
+    "RunStopped",
     "RunWaiting",
     "SagaAborted",
     "ServerError",
@@ -510,6 +512,20 @@ class RunPaused(RunWaiting):
         super().__init__(run, "for you to continue it")
         advice = f"To continue, run that cell again, or call {handle_code(run)}.resume()."
         self.args = (f"Run {run} is paused, because its cell was interrupted. {advice}",)
+
+
+class RunStopped(AgentbookError):
+    """A conversation has no answer, because it was stopped. Raised by `Run.wait` until a message continues it.
+
+    Attributes:
+        run: The run id.
+    """
+
+    def __init__(self, run: str, advice: str = "") -> None:
+        send = f'{handle_code(run)}.follow_up("Go on."), or `%followup {run} Go on.` in a notebook'
+        advice = advice or f"To continue, send a message: {send}."
+        super().__init__(f"The answer of run {run} was stopped. {advice}")
+        self.run = run
 
 
 class RunCancelledError(AgentbookError):
