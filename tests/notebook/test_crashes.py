@@ -98,6 +98,68 @@ def test_a_sub_agent_of_a_cell_counts_as_unchanged_after_a_crash(kernel, parent)
     assert "has changed" not in timeline
 
 
+TYPED = """
+import datetime
+import enum
+from dataclasses import dataclass
+
+import pydantic_ai
+from pydantic import BaseModel
+from pydantic_ai.models.function import FunctionModel
+from typing_extensions import TypedDict
+from agentbook import PydanticAgent
+
+class Resolution(BaseModel):
+    class Mood(enum.Enum):
+        CALM = "calm"
+
+    mood: Mood
+    parcel: "Parcel"
+
+class Address(TypedDict):
+    city: str
+
+@dataclass
+class Parcel:
+    to: "Address"
+    days: list["datetime.date"]
+
+def ship(parcel: Parcel) -> Parcel:
+    return parcel
+
+PARCEL = {"to": {"city": "Oslo"}, "days": ["2030-05-01"]}
+ANSWER = {"mood": "calm", "parcel": PARCEL}
+
+def reply(messages, info):
+    name, arguments = ("ship", PARCEL) if len(messages) == 1 else (info.output_tools[0].name, ANSWER)
+    return pydantic_ai.ModelResponse([pydantic_ai.ToolCallPart(name, arguments)])
+
+library = pydantic_ai.Agent(FunctionModel(reply), tools=[ship], output_type=[Resolution, Parcel], deps_type=Parcel)
+
+@library.output_validator
+def check_address(context: pydantic_ai.RunContext[Parcel], output):
+    assert isinstance(context.deps, Parcel) and output.parcel.to == context.deps.to
+    return output
+
+theirs = PydanticAgent(library, name="theirs", deps_factory=lambda _: Parcel({"city": "Oslo"}, []))
+script = ScriptedModel([ToolCall("ship", {"parcel": PARCEL}), ToolCall("final_answer", ANSWER)])
+ours = Agent("ours", model=script, tools=[tool(replay="unsafe")(ship)], output=Resolution)
+"""
+
+
+@pytest.mark.parametrize("agent", ["ours", "theirs"])
+def test_the_classes_of_a_cell_reach_the_crashed_child_and_its_successor(kernel, agent):
+    output(kernel.execute(TYPED))
+    output(kernel.execute("%crash after_result:ship"))
+    assert "was killed" in output(kernel.execute(f"%%turn {agent} --run typed-{agent} --wait -o run\nShip it."))
+
+    take_over = f"with agentbook.crashlab.holder({agent}):\n    answer = book.get('typed-{agent}').wait(DEADLINE)"
+    output(kernel.execute(f"import agentbook.crashlab\n{take_over}"))
+
+    assert kernel.value("answer") == kernel.value("Resolution(**ANSWER)")
+    assert f"kernel {kernel.pid}" not in claims(kernel, f"typed-{agent}")
+
+
 def test_a_stalled_holder_is_fenced_and_writes_nothing_when_it_wakes(kernel):
     output(kernel.execute("%crash inside_tool:pay --stall"))
     begun = output(kernel.execute("%%turn holder --run asleep --wait\nasleep"))
