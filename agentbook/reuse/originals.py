@@ -21,7 +21,7 @@ from agentbook.base.ids import call_key, outside_key, root_of, run_of
 from agentbook.base.state.values import StoredValue
 from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal.approval_requests import changed_arguments, key_of_approval, subject_of_approval
-from agentbook.durable.journal.block_steps import SENT
+from agentbook.durable.journal.block_steps import SENT, quotes_in
 from agentbook.durable.journal.records import (
     NOT_COPIED,
     REPORT_FIELDS,
@@ -89,7 +89,10 @@ class OriginalCall(CallReport, BaseModel):
 
 
 class OriginalStop(BaseModel):
-    """An answer that the user stopped. `replied` is True if the turn's model request had already returned."""
+    """An answer that the user stopped. `replied` is True if the turn's model request had already returned.
+
+    `quote` is the text with which a `FunctionAgent` has described that answer to its next one.
+    """
 
     model_config = ConfigDict(extra="forbid", defer_build=codec.DEFER_BUILD)
 
@@ -97,6 +100,7 @@ class OriginalStop(BaseModel):
     text: str
     replied: bool
     after_error: bool
+    quote: str = ""
 
 
 class Original(BaseModel):
@@ -223,6 +227,10 @@ def original_of(histories: Sequence[History], point: Call | None, value: list[Js
         frozen[start] = _as_point(frozen[start], value)
         records = [event.record for event in events if isinstance(event.record, Stopped)]
         stops = _stops_before(point, records, usable)
+    for (run, iteration), quote in quotes_in(event.record for event in events).items():
+        stop = stops.get(f"{journal_of(run)}{iteration}")
+        if stop is not None:
+            stop.quote = quote
 
     claim = next(iter(histories[0].claims.by_id.values()), None)
     keys = "" if claim is None else outside_key(claim.book, f"{claim.run}.")

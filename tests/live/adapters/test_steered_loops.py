@@ -169,19 +169,6 @@ def test_a_function_that_keeps_its_history_needs_no_approval_for_a_further_effec
     assert (run.wait(), desk.paid, _remarks(run)) == ("Done.", [50, 50], [None, None])
 
 
-def test_a_stopped_answer_leaves_the_history_as_it_was(desk):
-    desk.may_answer.clear()
-    run = desk.start(desk.support)
-    assert desk.is_answering.wait(DEADLINE)
-    run.stop()
-    run.wait()
-    desk.may_answer.set()
-    approval = _asked_after(run, "Try again.")
-    assert desk.told[3] == ["Try again."]
-    assert "may repeat refund(cents=50)" in approval.prompt
-    assert _remarks(run) == [words.HISTORY_GAPS["stopped"]]
-
-
 def test_a_steer_that_is_queued_before_a_stop_is_answered_next(desk):
     desk.may_answer.clear()
     run = desk.start(desk.support)
@@ -190,7 +177,10 @@ def test_a_steer_that_is_queued_before_a_stop_is_answered_next(desk):
     run.stop()
     wait_until(lambda: any(record.kind == "commit" for record in run.journal()))
     desk.may_answer.set()
-    assert (run.wait(), desk.told[3:]) == ("Done.", [["Thanks."]])
+    assert run.wait() == "Done."
+    [[message]] = desk.told[3:]
+    assert message.count("Thanks.") == 1
+    assert message.endswith("\n\nThanks.")
 
 
 def test_a_replay_test_ignores_random_ids_in_the_history(desk):
