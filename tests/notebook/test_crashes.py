@@ -153,7 +153,7 @@ def test_the_classes_of_a_cell_reach_the_crashed_child_and_its_successor(kernel,
     output(kernel.execute("%crash after_result:ship"))
     assert "was killed" in output(kernel.execute(f"%%turn {agent} --run typed-{agent} --wait -o run\nShip it."))
 
-    take_over = f"with agentbook.crashlab.holder({agent}):\n    answer = book.get('typed-{agent}').wait(DEADLINE)"
+    take_over = f"with agentbook.crashlab.holder({agent}):\n    run.resume()\n    answer = run.wait(DEADLINE)"
     output(kernel.execute(f"import agentbook.crashlab\n{take_over}"))
 
     assert kernel.value("answer") == kernel.value("Resolution(**ANSWER)")
