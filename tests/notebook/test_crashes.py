@@ -146,15 +146,20 @@ script = ScriptedModel([ToolCall("ship", {"parcel": PARCEL}), ToolCall("final_an
 ours = Agent("ours", model=script, tools=[tool(replay="unsafe")(ship)], output=Resolution)
 """
 
+CRASH_AND_TAKE_OVER = """
+from agentbook import crashlab
+
+with crashlab.holder({agent}, start="typed-{agent}", input="Ship it.", fault="after_result") as first:
+    first.process.wait(DEADLINE)
+with crashlab.holder({agent}, start="typed-{agent}", input="Ship it."):
+    answer = book.get("typed-{agent}").wait(DEADLINE)
+"""
+
 
 @pytest.mark.parametrize("agent", ["ours", "theirs"])
 def test_the_classes_of_a_cell_reach_the_crashed_child_and_its_successor(kernel, agent):
     output(kernel.execute(TYPED))
-    output(kernel.execute("%crash after_result:ship"))
-    assert "was killed" in output(kernel.execute(f"%%turn {agent} --run typed-{agent} --wait -o run\nShip it."))
-
-    take_over = f"with agentbook.crashlab.holder({agent}):\n    run.resume()\n    answer = run.wait(DEADLINE)"
-    output(kernel.execute(f"import agentbook.crashlab\n{take_over}"))
+    output(kernel.execute(CRASH_AND_TAKE_OVER.format(agent=agent)))
 
     assert kernel.value("answer") == kernel.value("Resolution(**ANSWER)")
     assert f"kernel {kernel.pid}" not in claims(kernel, f"typed-{agent}")

@@ -189,7 +189,8 @@ def test_a_check_and_a_fork_repeat_the_recorded_quote(book, desk):
 
     core = book.core
     result = core.service.call(check, core, core.snapshot_of(run.id), CurrentCode.of(desk.agent), f"{CELL_REQUEST}0")
-    assert (result.changes, result.checked.why_not, len(desk.server.asked)) == ((), "", sent)
+    assert not result.changes
+    assert (result.checked.why_not, len(desk.server.asked)) == ("", sent)
 
     assert run.fork("again", at=run.calls()[-1].position).wait() == "Done."
     assert [outline(asked.body) for asked in desk.server.asked[sent:]] == [told]
