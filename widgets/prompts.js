@@ -1,6 +1,8 @@
 // JupyterLab's input boxes in which a busy cell asks for an approval, or a call's debugger for a command
 // (agentbook/book/waiting/front_end.py).
 
+import { waitingCards } from "./waiting_cell.js";
+
 // The kernel puts this into a cell whose prompt is no longer needed, because a card has replied.
 const WITHDRAWN = ".agentbook-withdrawn";
 
@@ -19,7 +21,9 @@ function isOpen(box) {
 export function copyToPrompt(model, el, message) {
   const kernel = model.widget_manager?.kernel;
   const boxes = boxesIn(el.closest(".jp-Notebook"));
-  if (!kernel || !boxes.filter(isOurs).some(isOpen)) return message;
+  // The box of a waiting cell is lost with the cell's outputs.
+  const mayPrompt = () => waitingCards.has(model.get("key")) || boxes.filter(isOurs).some(isOpen);
+  if (!kernel || !mayPrompt()) return message;
   const marked = { ...message, copy: `${Date.now()} ${Math.random()}` };
   kernel.sendInputReply({ status: "ok", value: "", widget: model.get("key"), message: marked }, {});
   return marked;

@@ -14,6 +14,7 @@ from agentbook.book.run import Run
 from agentbook.book.runtime.loop_thread import interrupted
 from agentbook.book.waiting.front_end import front_end_of_caller
 from agentbook.book.waiting.prompts import ask_user
+from agentbook.book.waiting.waiting_cells import keep_card_while
 
 T = TypeVar("T")
 
@@ -39,6 +40,7 @@ class UserWaits:
         task = cast("asyncio.Task[Any]", asyncio.current_task())
         asking = ask_user(run.book.core, run.id, question, self._front_end)
         prompt = self._front_end.context.copy().run(run.book.core.service.submit, asking)
+        keep_card_while(prompt, run, self._front_end)
         self._tasks.add(task)
         try:
             if self._is_interrupted:

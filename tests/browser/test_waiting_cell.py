@@ -1,5 +1,8 @@
 """A cell that waits for an approval in JupyterLab, and what a reader sees of it without the live card."""
 
+import re
+
+import pytest
 from playwright.sync_api import expect
 from support.deadlines import BROWSER_DEADLINE_MS
 from support.jupyter_lab import NotebookPage, choose
@@ -33,6 +36,25 @@ billing = Agent("billing", model=ScriptedModel(replies), tools=[find_order, refu
 
 BLOCKING = "run = book.start(billing, 'Refund.')\ndisplay(run)\nprint('bet' + 'ween')\nrun.wait();"
 
+SHOP = '''
+import asyncio, os
+
+@tool(replay="unsafe")
+def charge(dollars: int) -> str:
+    """Charge the card."""
+    with open("bank.txt", "a") as bank:
+        print(dollars, file=bank)
+    return "paid"
+
+async def model(request):
+    while not os.path.exists("replied"):
+        await asyncio.sleep(0.1)
+    last = request.messages[-1]
+    return "Charged." if last.role == "tool" else ToolCall("charge", {"dollars": int(last.content.split()[1])})
+
+shop = Agent("shop", model=model, tools=[charge])
+'''
+
 
 def approve(page, cell):
     choose(page.chat(cell).get_by_role("button", name="Approve", exact=True))
@@ -62,6 +84,43 @@ def test_a_waiting_cell_gets_its_approval_and_is_saved_with_one_card(lab, window
     expect(page.page.get_by_text("Loading widget").locator("visible=true")).to_have_count(0)
     shoot(page.page, "waiting-saved")
     page.await_kernel()
+
+
+def expect_card_after(action, card):
+    card.evaluate("(node) => (node.dataset.discarded = true)")
+    action()
+    expect(card.and_(card.page.locator(":not([data-discarded])"))).to_be_visible()
+
+
+@pytest.mark.rule("a-waiting-cell-shows-its-card")
+def test_a_waiting_cell_keeps_its_card_until_a_correction_or_a_deletion_pauses_its_run(lab, open_cells, shoot):
+    blocking = "book.start(billing, 'Refund.', run_id='blocking').wait()"
+    page = open_cells(SHOP, "%%turn shop --wait\nCharge 60 dollars.", "%followup --wait Charge 5 more.", blocking)
+    page.run_all()
+    card = page.chat("%%turn")
+    expect_card_after(lambda: page.run_cell("%%turn"), card)
+    page.edit("%%turn", "60", "30")
+    expect_card_after(lambda: page.command("notebook:clear-all-cell-outputs"), card)
+    page.edit("%%turn", "30", "60")
+    expect_card_after(page.run_all, card)
+    expect(card.locator(".ab-state")).to_contain_text("running")
+
+    page.edit("%%turn", "60", "30")
+    page.run_cell("%%turn")
+    expect(card).to_have_text([re.compile("try 2 of 2")])
+    expect(page.cell("%followup")).to_contain_text("Not run, because you edited")
+    shoot(page.page, "waiting-corrected")
+
+    page.command("notebook:delete-cell")
+    page.await_kernel()
+    (lab.notebooks / "replied").touch()
+
+    # The blocking cell is queued twice, so the input box of its first execution is lost.
+    page.page.evaluate("jupyterapp.shell.currentWidget.content.activeCellIndex = 3")
+    page.page.evaluate("[1, 2].forEach(() => jupyterapp.commands.execute('notebook:run-cell'))")
+    choose(page.chat("blocking").get_by_role("button", name="Approve", exact=True))
+    expect(page.cell("blocking")).to_contain_text("'Refunded.'")
+    assert not (lab.notebooks / "bank.txt").exists()
 
 
 def test_without_its_script_a_card_shows_the_work_and_says_why(lab, browser, shoot):

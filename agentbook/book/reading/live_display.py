@@ -11,7 +11,7 @@ from agentbook.base import displays
 from agentbook.book.runtime.marimo_cells import in_marimo_page
 
 live_views: dict[str, Callable[..., Any]] = {}
-"""What IPython's extension provides: ``waited`` and ``find_card``. Empty without it."""
+"""What IPython's extension provides: ``waited``, ``find_card`` and ``keep_card``. Empty without it."""
 
 
 def live_widget(subject: object) -> Any:

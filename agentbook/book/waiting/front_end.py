@@ -85,16 +85,22 @@ class Terminal:
 
 
 class KernelCell:
-    """The cell that a kernel is executing. The kernel attributes output to it within `context`."""
+    """The cell that a kernel is executing. The kernel attributes output to it within `context`.
+
+    Attributes:
+        request: the front end's ``execute_request``.
+        has_asked: set once `show` has displayed a question.
+    """
 
     def __init__(self) -> None:
         self.context = copy_context()
         self.shell = ipython_shell()
         self._kernel = self.shell.kernel
         self._number = self.shell.execution_count
-        self._request = self._kernel.get_parent("shell")
+        self.request = self._kernel.get_parent("shell")
         self._client = getattr(self._kernel, "_parent_ident", {}).get("shell")
         self._display_ids: list[str] = []
+        self.has_asked = asyncio.Event()
 
     @property
     def is_kernel_busy(self) -> bool:
@@ -108,7 +114,7 @@ class KernelCell:
     @property
     def allows_input(self) -> bool:
         """False if a program executes the notebook."""
-        return bool(self._request.get("content", {}).get("allow_stdin") and self._client)
+        return bool(self.request.get("content", {}).get("allow_stdin") and self._client)
 
     @property
     def can_prompt(self) -> bool:
@@ -118,6 +124,7 @@ class KernelCell:
         """Display a text beside the prompt. Printed text could not be erased."""
         self._display_ids.append(uuid.uuid4().hex)
         self.shell.display_pub.publish({"text/plain": text}, transient={"display_id": self._display_ids[-1]})
+        self.has_asked.set()
 
     def erase(self, *, closes_box: bool) -> None:
         """Empty the outputs of `show`. With `closes_box`, a live view closes the input box (widgets/prompts.js)."""
@@ -136,7 +143,7 @@ class KernelCell:
 
     def receive_output(self) -> None:
         """Send what the current thread prints and displays to this cell."""
-        self.shell.set_parent(self._request)
+        self.shell.set_parent(self.request)
 
     async def read_line(self, prompt: str) -> str:
         """Show the input box of `input()`, and return the user's line. Raises `EOFError` if none can come."""
@@ -161,7 +168,7 @@ class KernelCell:
             pass
         content = {"prompt": prompt, "password": False}
         kernel = self._kernel
-        sent = kernel.session.send(kernel.stdin_socket, "input_request", content, self._request, ident=self._client)
+        sent = kernel.session.send(kernel.stdin_socket, "input_request", content, self.request, ident=self._client)
         return sent["header"]["msg_id"]
 
     def poll_line(self, request: str, *, is_decision: bool = True) -> str | None:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Generator
+from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.book.reading.live_display import live_views
-from agentbook.book.waiting.front_end import KernelCell, front_end_of_caller
+from agentbook.book.runtime.saved_cells import editor
+from agentbook.book.waiting.front_end import KernelCell, Terminal, front_end_of_caller
 from agentbook.book.waiting.prompts import ask_while_waiting
 from agentbook.book.waiting.waiting_reasons import cell_waits
 
@@ -33,6 +35,7 @@ def waiting_in_cell(run: Run) -> Generator[None]:
         return
     find_card = partial(live_views["find_card"], run) if "find_card" in live_views else None
     asking = core.service.submit(ask_while_waiting(core, run.id, front_end, find_card))
+    keep_card_while(asking, run, front_end)
     cell_waits[key] = asking
     shell.events.register("post_run_cell", _stop_asking)  # idempotent
     try:
@@ -43,6 +46,16 @@ def waiting_in_cell(run: Run) -> Generator[None]:
             del cell_waits[key]
             if "waited" in live_views:
                 live_views["waited"](run)
+
+
+def keep_card_while(asking: Future[None], run: Run, front_end: Terminal | KernelCell) -> None:
+    """Let the user see a run's questions until `asking` ends, even if the page discards the cell's outputs."""
+    if "keep_card" not in live_views or not isinstance(front_end, KernelCell) or not front_end.can_prompt:
+        return
+    # Of the front ends that name their cells, Colab and VS Code give a script no access to the page.
+    if "cellId" in front_end.request["metadata"] and editor.note(front_end.request) is None:
+        keeping = run.book.core.service.submit(live_views["keep_card"](run, front_end))
+        asking.add_done_callback(lambda _: keeping.cancel())
 
 
 def _stop_asking(_: object) -> None:
