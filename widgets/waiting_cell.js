@@ -132,14 +132,15 @@ class WaitingCell {
 // Keep a card in its cell between the kernel's messages `waiting` and `waited`. Return a function that stops this.
 /** @param {ab.Model} model @param {ab.Message[]} [missed] */
 export function followWaits(model, missed = []) {
+  const notebook = notebookOf(model);
+  if (!notebook) return () => {};
   let cell;
   const end = () => {
     cell?.end();
     cell = undefined;
   };
   const hear = (message) => {
-    const notebook = notebookOf(model);
-    if (message.type === "waiting" && notebook) cell ??= new WaitingCell(model, notebook, message);
+    if (message.type === "waiting") cell ??= new WaitingCell(model, notebook, message);
     if (message.type === "waited") end();
   };
   model.on("msg:custom", hear);

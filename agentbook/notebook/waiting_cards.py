@@ -1,3 +1,4 @@
+# pyright: basic
 """A waiting cell always shows its card, and a magic stops waiting once the user has abandoned its cell.
 
 Only the page knows what has happened to the cell (widgets/waiting_cell.js; internals/notebook.md, A waiting cell's
