@@ -29,15 +29,18 @@ from agentbook.durable.journal.records import (
     CallReport,
     ErrorInfo,
     InputPlaced,
+    Interruption,
     ModelResponse,
     Question,
+    Resolution,
     Role,
     StepValue,
     Stopped,
     Timer,
+    ToolResult,
 )
 from agentbook.durable.journal.state_fold import values_in
-from agentbook.history.calls import PROMPT, Call, CallKind
+from agentbook.history.calls import PROMPT, Call, CallKind, Event
 from agentbook.history.run_history import History
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.models.model import as_reply
@@ -69,6 +72,7 @@ class OriginalCall(CallReport, BaseModel):
         changes: the arguments that a reviewer replaced.
         state: ``open`` if it has no outcome that a fork may use. A sub-agent is open, because it is entered. A question
             that timed out is ``unknown``.
+        interruption: with `is_resolved`, as in `Use`.
     """
 
     model_config = ConfigDict(extra="forbid", defer_build=codec.DEFER_BUILD)
@@ -86,6 +90,8 @@ class OriginalCall(CallReport, BaseModel):
     value: JsonValue = None
     error: ErrorInfo | None = None
     raised: JsonValue = None
+    interruption: Interruption | None = None
+    is_resolved: bool = False
 
 
 class OriginalStop(BaseModel):
@@ -421,17 +427,25 @@ def frozen_call(call: Call, calls: Sequence[Call]) -> OriginalCall:
     elif end.kind in ("interrupted", "unanswered"):
         frozen.state = "unknown"
         frozen.error = end.error
+        frozen.interruption = _interruption_of(end)
     elif isinstance(end.record, StepValue):
         frozen.value = end.record.value  # with the payload of an adapter
     else:
         frozen.value = end.value
         frozen.error = end.error
         frozen.raised = getattr(end.record, "raised", None)
+        frozen.is_resolved = isinstance(end.record, Resolution)
     if end is not None and frozen.state == "known":
         for name, reported in end.report.filled().items():
             if name not in NOT_COPIED:
                 setattr(frozen, name, reported)
     return frozen
+
+
+def _interruption_of(end: Event) -> Interruption | None:
+    if isinstance(end.record, ToolResult):
+        return end.record.interrupted
+    return None if end.error is None else Interruption(cause=end.error.message)
 
 
 def identity_of(call: Call) -> tuple[str, Signature]:

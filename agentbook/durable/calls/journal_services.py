@@ -67,5 +67,9 @@ class JournalServices:
     record_late: Callable[[LateResult], None] | None = None
     previews: PreviewPort | None = None
 
+    def inherited_key(self, key: str) -> str | None:
+        """See `CopiesPort.inherited_key`."""
+        return None if self.copies is None else self.copies.inherited_key(key)
+
 
 WITHOUT_WORKER = JournalServices()

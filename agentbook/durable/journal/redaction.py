@@ -45,6 +45,7 @@ _STRUCTURAL_FIELDS = frozenset(
         "at",
         "name",
         "replay",
+        "idempotency_key",
         "key",
         "action",
         "reason",

@@ -235,6 +235,8 @@ class NamedRecords:
         by: str | None,
         reason: str | None = None,
         source: str | None = None,
+        *,
+        stopped: bool = False,
     ) -> Answer:
         """Return the recorded answer to a question, or record this one. The first answer wins."""
         async with self._exclusive():
@@ -242,6 +244,8 @@ class NamedRecords:
             if existing is not None:
                 return existing
             fields = {"id": id, "value": value, **_present(by=by, reason=reason, source=source)}
+            if stopped:
+                fields["stopped"] = True
             return await self.writer.append(Answer.model_validate(fields), what=f"the answer to {id}")
 
     async def fail_saga(self, cause: ErrorInfo, saga: str | None = None) -> SagaFailed:
