@@ -1,9 +1,11 @@
 """An edit of a stopped, paused or asking run starts a try that pays once, and an unedited start changes nothing."""
 
 import threading
-import uuid
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
+import jinja2
 import pytest
 from support import planned_agents
 from support.deadlines import DEADLINE
@@ -13,7 +15,19 @@ from support.processes import wait_until
 from support.providers.script import Answer, Call
 from support.providers.server import ModelServer
 
-from agentbook import AgentbookError, Durable, FunctionAgent, ToolCall, journaled, journaled_tools, tool
+from agentbook import (
+    Agent,
+    AgentbookError,
+    Durable,
+    FunctionAgent,
+    ModelError,
+    ProviderModel,
+    RetryPolicy,
+    ToolCall,
+    journaled,
+    journaled_tools,
+    tool,
+)
 from agentbook.base.ids import CELL_REQUEST, OPENING
 from agentbook.base.wrappers import wrap_foreign
 from agentbook.book.checking import check
@@ -24,14 +38,8 @@ from agentbook.durable.runs import control
 FOLLOW_UP = f"{CELL_REQUEST}next"
 
 
-class Template(threading.Event):
-    """A library's object, whose content no provenance covers."""
-
-    def render(self):
-        return vars(self).get("text") or uuid.uuid4().hex
-
-
-template = Template()
+template = jinja2.Template("{{ style or range(10**9) | random }}")
+"""Another library's object, whose content no provenance covers."""
 
 
 def respond(_, body):
@@ -57,7 +65,7 @@ def url():
 @pytest.fixture
 def book(new_book):
     planned_agents.reset()
-    template.text = "old"
+    template.globals["style"] = "old"
     yield new_book()
     open_gates()
 
@@ -74,7 +82,7 @@ def function_agent(url):
             instructions = f"{template.render()} {style}|{','.join(plan)}"
             return openai_loop(message, Setup(journaled_tools(tools), url, instructions=instructions))
 
-        return FunctionAgent(clerk, version=style or None)
+        return FunctionAgent(clerk)
 
     return agent
 
@@ -165,8 +173,8 @@ def verdict(run, what, message=OPENING):
 def at_bank(book, what, payments=1):
     gates.setdefault("bank", threading.Event())
     run = start(book, what)
-    wait_until(lambda: len(logged("pay")) == payments or run.pending())
-    for item in run.pending():
+    wait_until(lambda: len(logged("pay")) == payments or run.pending(0))
+    for item in run.pending(0):
         run.approve(item.subject)
     wait_until(lambda: len(logged("pay")) == payments)
     return run
@@ -188,7 +196,7 @@ def test_only_an_edit_starts_a_try_after_a_stop_during_a_pause_or_at_a_question(
 
     assert not verdict(first, clerk).changes
     assert log == []
-    template.text = "new"
+    template.globals["style"] = "new"
     assert start(book, clerk).id == "ask--try2"
 
 
@@ -200,7 +208,7 @@ def test_the_edit_of_an_interrupted_request_needs_a_try_only_after_a_stop(book, 
     interrupt(first)
     assert not verdict(first, function_agent()).changes
 
-    template.text = "new"
+    template.globals["style"] = "new"
 
     assert list(verdict(first, function_agent()).changes) == changes
 
@@ -211,20 +219,70 @@ def test_an_edit_is_found_in_each_exchange_while_a_follow_up_asks(book):
     held(run)
     stop(run)
     run.follow_up("b", request_id=FOLLOW_UP)
-    wait_until(lambda: len(logged("request")) == 2 and run.pending())
+    wait_until(lambda: len(logged("request")) == 2 and run.pending(0))
     assert [verdict(run, clerk, message).changes for message in (OPENING, FOLLOW_UP)] == [(), ()]
 
-    template.text = "new"
+    template.globals["style"] = "new"
 
     assert [verdict(run, clerk, message).changes for message in (OPENING, FOLLOW_UP)] == [["requests"]] * 2
 
 
 def test_a_request_that_differs_in_each_execution_does_not_replace_an_open_question(book, function_agent):
-    template.text = None
+    template.globals["style"] = None
     clerk = function_agent("mail a", approve=True)
     held(start(book, clerk))
 
     assert start(book, clerk).id == "ask"
+
+
+def test_the_reply_of_a_fallback_model_is_no_edit(book):
+    from pydantic_ai.messages import ModelResponse, ToolCallPart
+    from pydantic_ai.models.function import FunctionModel
+
+    def down(messages, info):
+        raise ModelError("overloaded", retriable=True)
+
+    spare = FunctionModel(lambda *_: ModelResponse([ToolCallPart("mail", {"text": "a"})]), model_name="small")
+    model = ProviderModel(FunctionModel(down), fallback=[spare], retry=RetryPolicy(max_attempts=1))
+    clerk = Agent("clerk", model=model, tools=planned_agent(approve=True).tools)
+    held(start(book, clerk))
+
+    assert start(book, clerk).id == "ask"
+
+
+def test_a_new_request_that_overtakes_a_parallel_one_is_no_edit(book, url):
+    is_check = threading.Event()
+
+    def ask(text):
+        return openai_loop(text, Setup([], url, instructions=template.render()))
+
+    def first():
+        ask("a")
+        if is_check.is_set():
+            ask("next")
+
+    def second():
+        if is_check.is_set():
+            time.sleep(0.3)  # the request that it lets pass is never sent, so there is no effect to wait for
+        ask("b")
+
+    def clerk(_):
+        with ThreadPoolExecutor() as pool:
+            for task in [pool.submit(first), pool.submit(second)]:
+                task.result()
+        return journaled_tools(planned_agent(approve=True).tools[:1])[0]("a")
+
+    gates["model"] = threading.Event()
+    run = start(book, FunctionAgent(clerk))
+    wait_until(lambda: len(log) == 2)
+    open_gates()
+    held(run)
+    is_check.set()
+    assert not verdict(run, FunctionAgent(clerk)).changes
+
+    template.globals["style"] = "new"
+
+    assert verdict(run, FunctionAgent(clerk)).changes == ["requests"]
 
 
 @pytest.mark.rule("a-try-repeats-no-effect")
@@ -249,11 +307,26 @@ def test_an_inherited_key_outlasts_a_replay_and_belongs_to_one_call(book, payer)
     open_gates()
 
     second.resume()
+    for item in second.pending(DEADLINE):  # the edit of a function's variable counts as changed data
+        second.approve(item.subject)
 
     assert second.wait(DEADLINE) == "paid 60; paid 60"
     *same, other = logged("pay")
     assert same == [same[0]] * 3
     assert other != same[0]
+
+
+def test_the_call_of_a_sub_agent_keeps_its_key(book, payer):
+    def boss(style):
+        helper = wrap_foreign(payer("mail 60"))
+        return planned_agent("helper go", helper=helper, style=style)
+
+    stop(at_bank(book, boss("first")))
+    second = at_bank(book, boss("second"), payments=2)
+    open_gates()
+
+    assert second.wait(DEADLINE) == "paid 60"
+    assert len(set(logged("pay"))) == 1
 
 
 def test_an_interrupted_call_asks_after_a_later_try_has_had_another_effect(book):
@@ -288,7 +361,7 @@ def test_an_approval_that_a_stop_has_denied_is_asked_again_even_after_a_try_that
     held(first)
     stop(first)
     first.follow_up("b", request_id=FOLLOW_UP)
-    wait_until(lambda: len(logged("request")) == 2 and first.pending())
+    wait_until(lambda: len(logged("request")) == 2 and first.pending(0))
     core = book.core
     message = TryMessage("c", f"{CELL_REQUEST}c", replaces=FOLLOW_UP)
     run_id, as_try = core.service.call(next_try, core, first.id, CurrentCode.of(clerk), ["message"], message)
@@ -306,7 +379,7 @@ def stopped_at_an_approval(book, agent):
     held(run)
     stop(run)
     run.follow_up("b", request_id=FOLLOW_UP)
-    wait_until(lambda: len(logged("request")) == 2 and run.pending())
+    wait_until(lambda: len(logged("request")) == 2 and run.pending(0))
     run.approve(held(run).subject)
     return run, clerk
 
@@ -337,7 +410,7 @@ def stopped_in_an_unsafe_call(book, agent):
     wait_until(lambda: logged("mail"))
     stop(run)
     run.follow_up("b", request_id=FOLLOW_UP)
-    wait_until(lambda: len(logged("request")) == 2 and run.pending())
+    wait_until(lambda: len(logged("request")) == 2 and run.pending(0))
     run.approve(held(run).subject)
     return run, clerk
 
