@@ -161,8 +161,9 @@ def leave(run):
 
 
 def held(run):
-    (item,) = run.pending(DEADLINE)
-    return item
+    items = run.pending(DEADLINE)
+    assert len(items) == 1
+    return items[0]
 
 
 def verdict(run, what, message=OPENING):
@@ -240,6 +241,8 @@ def test_the_reply_of_a_fallback_model_is_no_edit(book):
     from pydantic_ai.models.function import FunctionModel
 
     def down(messages, info):
+        if len(messages) == 1:
+            return ModelResponse([ToolCallPart("read", {"text": ""})])
         raise ModelError("overloaded", retriable=True)
 
     spare = FunctionModel(lambda *_: ModelResponse([ToolCallPart("mail", {"text": "a"})]), model_name="small")
