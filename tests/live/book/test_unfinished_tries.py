@@ -3,7 +3,6 @@
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 
 import jinja2
 import pytest
@@ -17,12 +16,13 @@ from support.providers.server import ModelServer
 
 from agentbook import (
     Agent,
-    AgentbookError,
     Durable,
     FunctionAgent,
     ModelError,
     ProviderModel,
     RetryPolicy,
+    RunStopped,
+    Settings,
     ToolCall,
     journaled,
     journaled_tools,
@@ -48,7 +48,8 @@ def respond(_, body):
     since = messages[last:]
     results = [message["content"] for message in since if message["role"] == "tool"]
     replies = sum(message["role"] == "assistant" for message in since)
-    reply = next_reply(plan["content"], since[0]["content"], results, replies)
+    # After a stop, the message starts with a quote.
+    reply = next_reply(plan["content"], since[0]["content"].splitlines()[-1], results, replies)
     wait_at("model")
     if isinstance(reply, str):
         return Answer(reply)
@@ -146,7 +147,7 @@ def snapshot(run):
 
 def stop(run):
     run.stop()
-    with suppress(AgentbookError):
+    with pytest.raises(RunStopped):
         run.wait(DEADLINE)
 
 
@@ -421,7 +422,8 @@ def stopped_in_an_unsafe_call(book, agent):
 @pytest.mark.parametrize(
     "history", [stopped_at_an_approval, timed_out, resolved_afterwards, resolved_as_failed, stopped_in_an_unsafe_call]
 )
-def test_an_unknown_outcome_or_the_denial_of_a_stop_is_no_difference(book, agent, history):
+def test_an_unknown_outcome_or_the_denial_of_a_stop_is_no_difference(book, agent, history, monkeypatch):
+    monkeypatch.setattr(Settings, "grace_period", 0.05)  # the stopped call never finishes
     run, clerk = history(book, agent)
     run.wait(DEADLINE)
     *_, latest = OPENING, *(item.request_id for item in run.inputs() if item.mode == "follow_up")
