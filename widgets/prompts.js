@@ -15,18 +15,41 @@ function isOpen(box) {
   return isRunning && boxesIn(cell).at(-1) === box && !cell.querySelector(WITHDRAWN);
 }
 
-// A widget's messages wait until the cell ends, but our prompt reads the input channel meanwhile. So send a copy there.
-// Return the message for the usual channel, with a token by which the kernel handles only one of the two.
-/** @param {ab.Model} model @param {HTMLElement} el @param {ab.Request} message */
-export function copyToPrompt(model, el, message) {
-  const kernel = model.widget_manager?.kernel;
-  const boxes = boxesIn(el.closest(".jp-Notebook"));
+// A widget's messages wait until the cell ends, but our prompt reads the input channel meanwhile. So send copies there.
+export class CopiesForPrompt {
+  /** @param {ab.Model} model @param {HTMLElement} el */
+  constructor(model, el) {
+    this.model = model;
+    this.el = el;
+    this.kernel = model.widget_manager?.kernel;
+    this.unsent = [];
+  }
+
+  // Return the message for the usual channel, with a token by which the kernel handles only one of the two.
+  /** @param {ab.Request} message */
+  add(message) {
+    if (!this.kernel || !(this.isRead() || this.kernel.status === "busy")) return message;
+    const marked = { ...message, copy: `${Date.now()} ${Math.random()}` };
+    this.unsent.push(marked);
+    this.flush();
+    return marked;
+  }
+
+  // Call this regularly, because a card shows a question a moment before the cell prompts for it.
+  flush() {
+    if (!this.unsent.length) return;
+    if (this.isRead()) {
+      for (const message of this.unsent.splice(0)) {
+        this.kernel.sendInputReply({ status: "ok", value: "", widget: this.model.get("key"), message }, {});
+      }
+    } else if (this.kernel.status !== "busy") this.unsent = [];
+  }
+
   // The box of a waiting cell is lost with the cell's outputs.
-  const mayPrompt = () => waitingCards.has(model.get("key")) || boxes.filter(isOurs).some(isOpen);
-  if (!kernel || !mayPrompt()) return message;
-  const marked = { ...message, copy: `${Date.now()} ${Math.random()}` };
-  kernel.sendInputReply({ status: "ok", value: "", widget: model.get("key"), message: marked }, {});
-  return marked;
+  isRead() {
+    const boxes = boxesIn(this.el.closest(".jp-Notebook"));
+    return waitingCards.has(this.model.get("key")) || boxes.filter(isOurs).some(isOpen);
+  }
 }
 
 // A kernel cannot withdraw a prompt that was answered elsewhere, and JupyterLab runs no cell while one is pending.

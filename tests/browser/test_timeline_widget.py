@@ -72,7 +72,7 @@ def gates(lab):
 @pytest.mark.parametrize(
     ("gate", "cell", "notice"),
     [
-        ("button-turn", "%%turn holder --run {0} --wait\n{0}", "Paused run {0}."),
+        ("button-turn", "%%turn holder --run {0} --wait\n{0}", "Paused run {0} "),
         ("button-call", "book.start(holder, '{0}', run_id='{0}').wait()", "Run {0} continues without this"),
     ],
 )

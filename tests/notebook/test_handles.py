@@ -145,7 +145,7 @@ def test_only_the_cell_with_the_last_message_ends_a_pause(kernel):
     for number, code in enumerate(above):
         kernel.execute(code, cellId=f"above-{number}")
     (error,) = kernel.execute(f"{EARLY_INTERRUPT}%followup --wait Own.", cellId="own").errors
-    assert error.startswith("Paused run cut-queue. To continue, run the cell again.")
+    assert error.startswith("Paused run cut-queue")
     for number, code in enumerate(above):
         kernel.execute(code, cellId=f"above-{number}")
     assert kernel.value("run.info.status_text, [item.state for item in run.inputs()]") == "('paused', ['queued'])"

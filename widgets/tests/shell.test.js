@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { closeStalePrompts } from "../prompts.js";
+import { CopiesForPrompt, closeStalePrompts } from "../prompts.js";
 import { keep } from "../shell.js";
 import { Model, newPage } from "./page.js";
 
@@ -54,5 +54,28 @@ test("the input box of a withdrawn prompt closes while its cell runs, and the ne
     [...cell.querySelectorAll(".jp-Stdin")].map(({ hidden }) => hidden),
     [true, false],
   );
+  dom.window.close();
+});
+
+test("a click just before a busy cell prompts is copied to that prompt, and never to the user's own", () => {
+  const dom = newPage();
+  document.body.innerHTML =
+    '<div class="jp-Notebook"><div class="jp-Cell"><p class="jp-InputPrompt">[*]</p></div></div>';
+  const cell = document.querySelector(".jp-Cell");
+  const copied = [];
+  const kernel = { status: "busy", sendInputReply: ({ message }) => copied.push(message) };
+  const copies = new CopiesForPrompt({ get: () => "one", widget_manager: { kernel } }, cell);
+  const prompt = (text) => {
+    cell.insertAdjacentHTML("beforeend", `<div class="jp-Stdin"><pre class="jp-Stdin-prompt">${text}</pre></div>`);
+    copies.flush();
+  };
+
+  const sent = copies.add({ type: "approve" });
+  prompt("Your name:");
+  assert.deepEqual(copied, []);
+  prompt("agentbook: Approve?");
+  copies.flush();
+
+  assert.deepEqual(copied, [sent]);
   dom.window.close();
 });

@@ -414,6 +414,14 @@ def test_a_denial_does_not_end_a_pause_and_an_approval_does(book, kind):
     run.approve(second.subject)
     assert (run.wait(), desk.started) == ("OK", ["wire"])
 
+    run.follow_up("call wire")
+    (third,) = run.pending(DEADLINE)
+    pause(run)
+    run.deny(third.subject)
+    assert "Your denial is stored" in run.chat.asks[0].detail
+    run.resume()
+    assert (run.wait(), desk.started) == ("OK", ["wire"])
+
 
 @pytest.mark.parametrize("presses_stop", [True, False])
 def test_a_stop_or_a_new_message_ends_a_paused_answer_and_withdraws_its_follow_ups(book, kind, presses_stop):
