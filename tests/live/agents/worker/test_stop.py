@@ -417,6 +417,8 @@ def test_a_denial_does_not_end_a_pause_and_an_approval_does(book, kind):
     run.follow_up("call wire")
     (third,) = run.pending(DEADLINE)
     pause(run)
+    run.approve(second.subject)  # as a cell above may do in Run All
+    assert run.info.status_text == "paused"
     run.deny(third.subject)
     assert "Your denial is stored" in run.chat.asks[0].detail
     run.resume()
