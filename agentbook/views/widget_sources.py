@@ -1,7 +1,7 @@
 """Loads the front-end modules from the wheel, or from beside the package in a checkout.
 
 A widget is sent to the front end as one string, which cannot import modules by path, so its imports are inlined.
-Saved notebooks store that string, so it has no type annotations, and a style sheet has no comments or layout.
+Saved notebooks store that string, so it has no type annotations or lines of comments, and a style sheet has no layout.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ _IMPORT = re.compile(r'^import \{[^}]*\} from "\./([\w-]+\.js)";\n', re.MULTILIN
 _EXPORT = re.compile(r"^export (?!default\b)", re.MULTILINE)
 # A JSDoc comment on lines of its own, or before a cast. Only the type checker reads them.
 _JSDOC = re.compile(r"^ */\*\*(?:(?!\*/).)*\*/\n|/\*\* @type (?:(?!\*/).)*\*/ ", re.MULTILINE | re.DOTALL)
+_COMMENT_LINE = re.compile(r"^ *// .*\n", re.MULTILINE)
 _CSS_COMMENT = re.compile(r"/\*.*?\*/", re.DOTALL)
 # A quoted string, which is kept, or the spaces around punctuation. A space before a colon is part of a selector.
 _CSS_LAYOUT = re.compile(r'("[^"]*")| ?([{};,>]) ?|([:(]) | (\))')
@@ -42,7 +43,7 @@ def _minified_css(text: str) -> str:
 
 
 def _with_imports(name: str, importers: list[str]) -> dict[str, str]:
-    text = _JSDOC.sub("", _text(name))
+    text = _COMMENT_LINE.sub("", _JSDOC.sub("", _text(name)))
     found: dict[str, str] = {}
     for imported in _IMPORT.findall(text):
         if imported in [*importers, name]:
