@@ -13,6 +13,7 @@ from support.processes import wait_until
 
 from agentbook import (
     Agent,
+    ConfigError,
     OperationRejected,
     RunHalted,
     RunStopped,
@@ -20,6 +21,7 @@ from agentbook import (
     ScriptedModel,
     Settings,
     ToolCall,
+    ValueNotJournalable,
     load,
     sub_agent,
     tool,
@@ -432,7 +434,11 @@ def test_a_stop_or_a_new_message_ends_a_paused_answer_and_withdraws_its_follow_u
     run.follow_up("call wire", request_id="queued")
     pause(run)
     run.follow_up("call wire", request_id="queued")
-    assert_paused(run)
+    with pytest.raises(ConfigError):
+        run.follow_up("No.", request_id="")
+    with pytest.raises(ValueNotJournalable):
+        run.follow_up(threading.Lock())
+    assert (run.info.status_text, run.inputs()[0].state) == ("paused", "queued")
     if presses_stop:
         assert run.stop()
     run.follow_up("No.")
