@@ -10,6 +10,7 @@ from agentbook import views
 from agentbook.base import codec
 from agentbook.base.errors import AgentbookError
 from agentbook.base.ids import try_id, try_number
+from agentbook.book.reading.earlier_versions import with_earlier_versions
 from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import Waiting
@@ -112,4 +113,5 @@ async def _warning(connection: Connection, run_id: str) -> str:
 
 async def for_user(connection: Connection, items: Iterable[Waiting]) -> list[Waiting]:
     """Return pending items with their positions and warnings. This reads whole journals."""
+    items = await with_earlier_versions(connection, items)
     return await with_warnings(connection, await with_positions(connection, items))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from typing import Literal
 
 from agentbook.base.errors import ResumeHalt
 from agentbook.base.halt_messages import Known, what_happened
@@ -25,6 +26,7 @@ from agentbook.durable.journal.records import (
 
 Call = PastCall | NamedStep
 Start = ToolIntent | StepAttempt
+Outcome = Literal["happened", "did_not_happen", "failed"]
 
 _SHOWN = 500
 
@@ -49,6 +51,13 @@ class Halted:
         if once is not None and once.entry is not None:
             return "not_executed"
         return "returned" if self.returned or _has_returned(self.call) else None
+
+
+def permitted_outcomes(known: Known | None, *, is_executing: bool) -> tuple[Outcome, ...]:
+    """Return the outcomes that a user may state for a call. What is known wins over what the user guesses."""
+    if known == "returned" or is_executing:
+        return ("happened",)
+    return ("happened", "did_not_happen", "failed")
 
 
 def _has_returned(call: Call) -> bool:
