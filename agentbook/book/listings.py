@@ -170,7 +170,7 @@ class WaitingList(LiveDisplay, list[Waiting]):
 
 
 def _approval_html(item: Waiting) -> str:
-    html = views.asks.approval(item.prompt, unsafe=item.unsafe, runs_code=item.runs_code)
+    html = views.asks.approval(item)
     html += views.asks.warning(item.warning)
     return views.asks.with_position(html, f"{item.run} {item.label}")
 

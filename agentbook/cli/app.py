@@ -30,6 +30,7 @@ _COMMANDS: dict[str, tuple[str, str]] = {
     "pending": ("runs.pending", "List what waits for you, with the commands that settle it."),
     "approve": ("runs.approve", "Approve a call."),
     "deny": ("runs.deny", "Deny a call."),
+    "keep": ("runs.keep", "Answer a try's call with the result of its earlier version."),
     "answer": ("runs.answer", "Answer a run's question."),
     "resolve": ("runs.resolve", "Record the outcome of a call, if it is unknown."),
     "resume": ("runs.resume", "Resume halted or interrupted runs."),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from contextlib import nullcontext
 from datetime import datetime
 from pathlib import Path
@@ -400,11 +399,9 @@ def pending(book: Book, json: AsJson = False) -> None:
             say(f"    to find its outcome, look up the key {item.key} at the service that it called")
         if item.until:
             say(f"    {still_waits(item.until)}")
-        say(f"    {for_this_book(book.core, item.command)}", "dim")
-        if item.mismatch:
-            for change, steps in item.mismatch.rulings.items():
-                command = shlex.join(["agentbook", "control", "override", item.run, change, *steps])
-                say(f"    {for_this_book(book.core, command)}", "dim")
+        answers = [answer for asked in (item, *item.unknown) for answer in asked.answers]
+        for line in [f"{answer.command}  # {answer}" for answer in answers] or [item.command]:
+            say(f"    {for_this_book(book.core, line)}", "dim")
 
 
 def effects(
@@ -457,6 +454,11 @@ def approve(run: Run, call: Call, *, options: TypedApproval) -> None:
 def deny(run: Run, call: Call, by: Decider = None, reason: Reason = None) -> None:
     """Deny a call permanently. The model is told so."""
     _answered(run, execute(run, operations.decide, call, False, by=by, reason=reason).text)
+
+
+def keep(run: Run, call: Call, by: Decider = None) -> None:
+    """Do not run a try's call: answer it with the result of the earlier call that it rewords."""
+    _answered(run, execute(run, operations.keep, call, by=by).text)
 
 
 def _answered(run: Run, text: str) -> None:

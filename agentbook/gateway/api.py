@@ -238,7 +238,9 @@ async def answer_question(
 async def approve_call(
     run: RunId, call: Subject, body: bodies.CallDecision, book: TheBook, caller: MayTalk
 ) -> InputState:
-    """Approve or deny a call. The first answer is final, and repeating it has no effect."""
+    """Approve or deny a call, or keep its earlier version. The first answer is final, and may be repeated."""
+    if body.keep:
+        return await resources.answered(book, await execute(book, run, operations.keep, call, by=caller.name))
     amendment = body.model_dump(include={"arguments", "value"}, exclude_unset=True)
     if body.for_run:
         amendment["for_run"] = True

@@ -23,12 +23,13 @@ from agentbook.book.commands.typed_answers import json_or_text
 from agentbook.book.forks import forking
 from agentbook.book.listings import RunList, listed
 from agentbook.book.reading import outcome
+from agentbook.book.reading.earlier_versions import with_earlier_versions
 from agentbook.durable.journal.payloads import filled_to_show, unspilled
 from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.runs import inputs, storage
 from agentbook.durable.runs.budgets import Budget
 from agentbook.durable.runs.filters import RunFilter
-from agentbook.durable.runs.pending import Waiting, list_pending, waiting_in
+from agentbook.durable.runs.pending import AnswerName, PermittedAnswer, Waiting, list_pending, waiting_in
 from agentbook.gateway import bodies
 from agentbook.gateway.bodies import InputState, JournalPage, Pending, RunPage, RunState
 from agentbook.jetstream.client.connection import Connection
@@ -45,6 +46,24 @@ _SETTLED_AT = {
     "unknown": "resolutions/{}",
     "unreadable": "cancel",
 }
+_REQUESTS: dict[AnswerName, tuple[str, dict[str, Any]]] = {
+    "approve": ("approvals/{}", {"approved": True}),
+    "approve_for_run": ("approvals/{}", {"approved": True, "for_run": True}),
+    "edit_arguments": ("approvals/{}", {"approved": True, "arguments": {}}),
+    "pretend": ("approvals/{}", {"approved": True, "value": None}),
+    "keep": ("approvals/{}", {"approved": False, "keep": True}),
+    "deny": ("approvals/{}", {"approved": False}),
+    "answer": ("answers/{}", {}),
+    "happened": ("resolutions/{}", {"outcome": "happened"}),
+    "did_not_happen": ("resolutions/{}", {"outcome": "did_not_happen"}),
+    "failed": ("resolutions/{}", {"outcome": "failed"}),
+    "raise": ("resume", {}),
+    "resume": ("resume", {}),
+    "retry": ("retry", {}),
+    "stop": ("stop", {}),
+    "cancel": ("cancel", {}),
+}
+"""The path below the run, and the body, of each answer that one request of the API can give."""
 
 
 async def start(book: Book, request: bodies.StartRequest, *, typed: bool = False) -> bool:
@@ -141,7 +160,8 @@ async def _state(connection: Connection, run: str, wait: float) -> RunState:
     run_input = codec.plain(await unspilled(connection, run, shown.input))
     pending_items: list[Pending] = []
     if not shown.ended:
-        pending_items = [_pending(item) async for item in waiting_in(connection, current.snapshot)]
+        waiting = [item async for item in waiting_in(connection, current.snapshot)]
+        pending_items = [_pending(item) for item in await with_earlier_versions(connection, waiting)]
     return RunState(
         **_summary(info),
         revision=current.seq,
@@ -186,16 +206,19 @@ async def _listed_alone(book: Book, run: str, wanted: RunFilter) -> RunList:
 async def pending(book: Book, only: str | None = None) -> list[Pending]:
     """Return the questions, approvals and halts that need a decision. If `only` is a run id, return only that run's."""
     found = await book.core.service.acall(list_pending(book.core.connection))
-    return [_pending(item) for item in found if only in (None, item.run) and item.kind != "key"]
+    found = [item for item in found if only in (None, item.run) and item.kind != "key"]
+    return [
+        _pending(item) for item in await book.core.service.acall(with_earlier_versions(book.core.connection, found))
+    ]
 
 
 def _pending(waiting: Waiting) -> Pending:
-    where = _SETTLED_AT.get(waiting.kind, "resume").format(quote(waiting.subject, safe=""))
     return Pending(
         kind=waiting.kind,
         run_id=waiting.run,
         subject=waiting.subject,
-        path=f"/runs/{root_of(waiting.run)}/{where}",
+        path=_path(waiting, _SETTLED_AT.get(waiting.kind, "resume")),
+        answers=[_pending_answer(waiting, answer) for answer in waiting.answers],
         name=waiting.name,
         since=waiting.since,
         until=waiting.until or None,
@@ -208,6 +231,23 @@ def _pending(waiting: Waiting) -> Pending:
         runs_code=waiting.runs_code,
         unknown=[_pending(call) for call in waiting.unknown],
     )
+
+
+def _pending_answer(waiting: Waiting, answer: PermittedAnswer) -> bodies.PendingAnswer:
+    where, body = _REQUESTS.get(answer.name, (None, {}))
+    return bodies.PendingAnswer(
+        name=answer.name,
+        label=answer.label,
+        is_default=answer.is_default,
+        may_repeat=answer.may_repeat,
+        path=where and _path(waiting, where),
+        body=body,
+    )
+
+
+def _path(waiting: Waiting, where: str) -> str:
+    subject = quote(waiting.subject, safe="")
+    return f"/runs/{root_of(waiting.run)}/{where.format(subject)}"
 
 
 async def submit(book: Book, run: str, step: str | None, sent: bodies.InputRequest, by: str) -> tuple[InputState, bool]:

@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from agentbook.views import call_list, card_file, costs, dashboard, events, read_only_card, run_facts, state, tables
-    from agentbook.views.chat import asks, forms, left_out, transcript
+    from agentbook.views.chat import asks, buttons, forms, left_out, transcript
     from agentbook.views.chat import types as chat_types
     from agentbook.views.graph import run_graph
     from agentbook.views.timeline import run_timeline
 
 __all__ = [
     "asks",
+    "buttons",
     "call_list",
     "card_file",
     "chat_types",
@@ -38,6 +39,7 @@ __all__ = [
 
 _IN_SUBPACKAGES = {
     "asks": "chat.asks",
+    "buttons": "chat.buttons",
     "chat_types": "chat.types",
     "forms": "chat.forms",
     "left_out": "chat.left_out",

@@ -43,7 +43,7 @@ from agentbook.durable.journal.effect_ledger import count_releases
 from agentbook.durable.journal.error_locations import remember_user_line, warn
 from agentbook.durable.journal.fold import NamedStep
 from agentbook.durable.journal.records import Mismatch, Replay, timestamp
-from agentbook.durable.runs.pending import Waiting
+from agentbook.durable.runs.pending import Waiting, with_mismatch
 from agentbook.history.stored_calls import advice_with_positions, show_positions
 from agentbook.reuse.forks import ForkScope, refuse_in_fork
 
@@ -302,7 +302,8 @@ async def in_block(
         if refusal is not None:
             refusal.run = run
             since = timestamp(book.core.connection.clock.now())
-            book.core.cells.refused[run] = Waiting("error", run, run, run, since, "", "", mismatch=Mismatch.of(refusal))
+            error = Waiting("error", run, run, run, since, needs_rerun=True)
+            book.core.cells.refused[run] = with_mismatch(error, Mismatch.of(refusal), cell.runtime.facts)
         if isinstance(cell, HeldCell) and cell.has_warnings and not book.core.user.closing:
             await awaited(book.core.user.submit(cell.report_warnings()), detached(run))
 

@@ -21,7 +21,7 @@ from agentbook.base.usage import NO_USAGE, Usage, total_usage
 from agentbook.book import Book
 from agentbook.book.live.dashboard_runs import DashboardRuns, has_row
 from agentbook.book.live.followers import CONNECTION_SECONDS, report, trouble_of
-from agentbook.book.reading.live_facts import asks_of, unresolved_asks
+from agentbook.book.reading.live_facts import asks_of
 from agentbook.book.reading.outcome import newest_answer, resting, turns_of
 from agentbook.book.reading.progress import REFRESH_SECONDS
 from agentbook.durable.journal.records import decode, paid_usage
@@ -284,7 +284,6 @@ class LiveRuns:
             self._asks_read.add(run)
             try:
                 asks = tuple(await asks_of(self.book.core, snapshot, warns=True))
-                asks += tuple(await unresolved_asks(self.book.core.connection, snapshot))
             except AgentbookError as error:
                 log.debug("run %s: could not read its pending requests, will retry: %s", run, error)
                 continue

@@ -12,9 +12,10 @@ from agentbook.book import Book, Run, tries
 from agentbook.book.commands import operations
 from agentbook.book.commands.options import ResumeFilters
 from agentbook.book.commands.typed_answers import current_user, json_or_text
-from agentbook.book.live.try_reader import keep_earlier
+from agentbook.book.reading.live_facts import items_of
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.pending import Waiting, waiting_in
+from agentbook.durable.runs.pending import Waiting
+from agentbook.views.chat.buttons import answer_in
 from agentbook.views.messages import Message
 
 
@@ -30,10 +31,8 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
     """
     book = run.book
     subject = _text(message, "subject")
-    since = _text(message, "since")
     text = _text(message, "text")
-    if since and any(waiting.since != since for waiting in await _pending(run, subject)):
-        raise OperationRejected(f"Run {run.id} has continued and halted again. Check it, then decide.", "moved_on")
+    item = await _item_to_answer(run, message) if subject else None
     match message.get("type"):
         case "say":
             mode = _text(message, "mode")
@@ -43,11 +42,11 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
         case "withdraw":
             await _withdraw(run, _text(message, "request"))
         case "withdraw_and_resume":
-            for request_id in await _unread_messages(run, subject, since):
+            for request_id in _unread_messages(run, item):
                 await _withdraw(run, request_id)
             await operations.resume(book.core, run.id, remote=by is not None)
         case "answer":
-            answer = await _answer(run, subject, message)
+            answer = _answer(item, message)
             await operations.answer(book.core, run.id, subject, answer, by=by)
         case "approve" | "deny" as decision:
             await operations.decide(
@@ -60,14 +59,14 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
         case "pretend":
             await operations.decide(book.core, run.id, subject, True, by=by, value=json_or_text(text))
         case "keep":
-            await keep_earlier(book.core, run.id, subject, by)
+            await operations.keep(book.core, run.id, subject, by=by)
         case "resolve":
             value = json_or_text(text) if text.strip() else None
             outcome = operations.outcome_arguments(message.get("outcome"), value, text.strip())
             await operations.resolve(book.core, run.id, subject, **outcome, by=by, only=only)
         case "rule":
             change = _text(message, "ruling")
-            steps = await _steps(run, subject, since, change)
+            steps = _steps(run, item, change)
             await operations.override(book.core, run.id, change, steps, by)
         case "dismiss":
             await tries.dismiss(book.core.connection, run.id, _text(message, "source"))
@@ -79,6 +78,8 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
             await operations.retry(book.core, run.id, remote=by is not None)
         case "stop":
             await operations.stop(book.core, run.id, by=by)
+        case "fail":
+            await operations.fail(book.core, run.id)
         case "cancel":
             cancelled = await operations.cancel(book.core, run.id, by=by or current_user())
             if cancelled.value == "halted":
@@ -116,12 +117,11 @@ async def _withdraw(run: Run, request_id: str) -> None:
         raise UsageError(result.text)
 
 
-async def _unread_messages(run: Run, subject: str, since: str) -> list[str]:
-    """Return the ids of the messages to withdraw, read from the halt that the user saw."""
-    for waiting in await _pending(run, subject):
-        if waiting.since == since and isinstance(waiting.without, list):
-            return waiting.without
-    raise OperationRejected(f"Run {run.id} is no longer halted for that message. Check its state.", "moved_on")
+def _unread_messages(run: Run, item: Waiting | None) -> list[str]:
+    """Return the ids of the messages to withdraw, read from the halt instead of from the client's message."""
+    if item is None or not isinstance(item.without, list):
+        raise OperationRejected(f"Run {run.id} is no longer halted for that message. Check its state.", "moved_on")
+    return item.without
 
 
 def _edited_arguments(message: Mapping[str, object]) -> dict[str, object]:
@@ -132,36 +132,40 @@ def _edited_arguments(message: Mapping[str, object]) -> dict[str, object]:
     return {name: parse_json(name, str(text)) for name, text in texts.items()}
 
 
-async def _steps(run: Run, subject: str, since: str, change: str) -> tuple[str, ...]:
-    """Return the step names to override, read from the halt that the user saw instead of from the client's message."""
-    pending = await _pending(run, subject)
-    refused = next((waiting.mismatch for waiting in pending if waiting.since == since), None)
-    if refused is None:
+def _steps(run: Run, item: Waiting | None, change: str) -> tuple[str, ...]:
+    """Return the step names to override, read from the halt instead of from the client's message."""
+    if item is None or item.mismatch is None:
         raise OperationRejected(f"Run {run.id} is no longer halted for that call. Check its state.", "moved_on")
-    names = refused.rulings.get(change)
-    if names is None:
-        raise UsageError(f"Invalid override {change!r:.40}: expected one of {', '.join(refused.rulings)}.")
-    return names
+    return item.mismatch.rulings[change]
 
 
-async def _answer(run: Run, question: str, message: Mapping[str, object]) -> object:
+def _answer(item: Waiting | None, message: Mapping[str, object]) -> object:
     """Parse an answer. A button sends JSON; typed text is a string if the question accepts one, and otherwise JSON."""
     if "value" in message:
         return json_or_text(_text(message, "value"))
     text = _nonempty(_text(message, "text"))
-    rejected = any(schemas.validation_error(text, waiting.schema) for waiting in await _pending(run, question))
-    return json_or_text(text) if rejected else text
+    is_rejected = item is not None and schemas.validation_error(text, item.schema)
+    return json_or_text(text) if is_rejected else text
 
 
-async def _pending(run: Run, subject: str) -> list[Waiting]:
+async def _item_to_answer(run: Run, message: Mapping[str, object]) -> Waiting | None:
+    """Return the open item that a message answers. Without one, the command tells a repetition from a late answer.
+
+    Raises:
+        OperationRejected: the item is not the one that the user saw, or does not permit the answer.
+    """
     core = run.book.core
-    refused = core.cells.refused.get(run.id)
-    if refused is not None and refused.subject == subject:
-        return [refused]
     current = await storage.load(core.connection, run.id)
     if current is None:
-        return []
-    return [waiting async for waiting in waiting_in(core.connection, current.snapshot) if waiting.subject == subject]
+        return None
+    items = await items_of(core, current.snapshot)
+    item = next((item for item in items if item.subject == _text(message, "subject")), None)
+    if item is None:
+        return None
+    if _text(message, "since") not in ("", item.since) or (item.needs_rerun and not item.answers):
+        raise OperationRejected(f"Run {run.id} has changed since it asked. Check it, then decide.", "moved_on")
+    item.refuse_unless_permitted(answer_in(message))
+    return item
 
 
 def parse_json(name: str, text: str) -> object:

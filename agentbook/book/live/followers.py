@@ -334,7 +334,7 @@ class LiveRun:
                 run.status, next(reversed(self.records), 0), lost=is_quiet and (known.no_holder or known.silent)
             )
         has_new_view = len(views) != len(self._views)
-        is_final = run.ended and complete and not has_new_view
+        is_final = run.ended and complete and not has_new_view and not run.unknown_steps  # those may yet be resolved
         return not is_final or self._changed.is_set()
 
     def _build(self, known: RunFacts, views: Sequence[LiveView]) -> tuple[Timeline, float]:
@@ -583,7 +583,7 @@ class LiveChat(LiveView):
             # The run's other views wait for this. The first call reads the whole journal.
             async with asyncio.timeout(POLL_SECONDS * (1 + len(self.live.records) / _LONG_RUN)):
                 inputs = await inputs_of(connection, run)
-                asks = await asks_of(self.live.book.core, run)
+                asks = await asks_of(self.live.book.core, run, with_tries=self._with_tries)
                 self._pending = (inputs, asks)
         except (AgentbookError, TimeoutError) as error:
             self.live.inputs_changed = True

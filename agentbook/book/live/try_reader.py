@@ -3,20 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from pydantic import JsonValue
-
-from agentbook.base import codec
-from agentbook.base.errors import OperationRejected
 from agentbook.base.ids import OPENING, try_id, try_number
-from agentbook.book.commands import operations
-from agentbook.book.runtime.core import Core
 from agentbook.book.tries import OtherEffect, TryReuse, reuse_of, tries_among
 from agentbook.durable.calls.rereads import Checked, WhyNotRun, why_kept
-from agentbook.durable.journal.approval_requests import argument_lines, key_of_approval
-from agentbook.durable.journal.records import Question
+from agentbook.durable.journal.approval_requests import argument_lines
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.calls import Call
@@ -24,11 +17,10 @@ from agentbook.history.exchanges import Exchanges, by_message, counterpart
 from agentbook.history.stored_calls import read_histories
 from agentbook.jetstream.client.connection import Connection
 from agentbook.reuse.earlier_runs import load_calls
-from agentbook.reuse.tries import already_called
 from agentbook.reuse.try_ledger import Ledger, code_of
 from agentbook.views import words
 from agentbook.views.run_head import AT_WORK
-from agentbook.views.tries import ArgumentDifference, Change, EffectLine, TryFacts, changes_between
+from agentbook.views.tries import Change, EffectLine, TryFacts, changes_between
 from agentbook.views.untrusted_text import visible
 from agentbook.views.values import written
 
@@ -136,8 +128,6 @@ class _Comparer:
         reuse = await reuse_of(self._connection, self._run, calls)
         previous = await self._exchanges(facts.previous) if facts.previous else {}
         effects = [await self._effect(effect, previous) for effect in reuse.other_effects]
-        # An open approval belongs to the last message, and so does the earlier call that it most likely replaces.
-        of_last_message = {effect.source for effect in effects if effect.message == next(reversed(own), None)}
         return replace(
             facts,
             changes=await self._changes(facts),
@@ -148,7 +138,6 @@ class _Comparer:
             ),
             effects=tuple(effects),
             remarks={call.position: remark for call in calls if (remark := _remark(call, reuse))},
-            held=await self._held(calls, reuse.other_effects, of_last_message),
         )
 
     async def _exchanges(self, run: str) -> Exchanges:
@@ -215,60 +204,6 @@ class _Comparer:
         maker = words.maker(effect.source, self._run.run)
         return EffectLine.of(effect.source, effect.label, maker, effect.outcome, message)
 
-    async def _held(
-        self, calls: Sequence[Call], effects: Sequence[OtherEffect], preferred: Collection[str]
-    ) -> dict[str, ArgumentDifference]:
-        """Compare each call that waits for approval with the most similar unmatched call of its tool.
-
-        If the sources of some of those calls are `preferred`, the others are left out.
-        """
-        held: dict[str, ArgumentDifference] = {}
-        for call in calls:
-            question = call.events[0].record
-            key = key_of_approval(call.key)
-            if call.status != "open" or key is None or not isinstance(question, Question):
-                continue
-            if not question.may_replace or question.input is None:
-                continue
-            arguments = _arguments(codec.plain(question.input))
-            # Since the question was asked, an effect may have been dismissed, or matched by another call.
-            candidates = [effect for effect in effects if effect.source in question.may_replace]
-            candidates = [effect for effect in candidates if effect.source in preferred] or candidates
-            for effect in candidates:
-                found = await self._source_call(effect.source)
-                if found is None:  # its try was purged
-                    continue
-                _, earlier = found
-                changes = changes_between(_arguments(earlier.input), arguments)
-                if key not in held or len(changes) <= len(held[key].changes):
-                    maker = words.maker(effect.source, self._run.run)
-                    result = _result_of(earlier) if len(candidates) == 1 else None
-                    held[key] = ArgumentDifference(earlier.name, maker, already_called(effect.label), changes, result)
-        return held
-
-
-def _result_of(call: Call) -> codec.Encoded | None:
-    """Return a call's result, unless it has none, or has also changed variables, which an approval cannot supply."""
-    if call.end is None or call.status != "completed" or call.end.report.changed:
-        return None
-    return codec.Encoded(call.end.value)
-
-
-async def keep_earlier(core: Core, run: str, subject: str, by: str | None) -> None:
-    """Answer the approval of a call with the result of the one earlier call that it may replace.
-
-    Raises:
-        OperationRejected: (``moved_on``) The call does not wait, or there is no single such result.
-    """
-    reader = TryReader(core.connection)
-    await reader.read((await storage.require(core.connection, run)).snapshot)
-    difference = reader.facts and reader.facts.held.get(subject)
-    if difference is None or difference.result is None:
-        raise OperationRejected(f"Call {subject:.200} of run {run} has no earlier result to keep now.", "moved_on")
-    reason = f"kept the result of {difference.maker}"
-    result = codec.decode(difference.result.stored)
-    await operations.decide(core, run, subject, True, by=by, reason=reason, value=result)
-
 
 def _in_brief(sections: Mapping[str, str], other: Mapping[str, str]) -> dict[str, str]:
     """Reduce each tool that the `other` request lacks to its first line, without its schema."""
@@ -302,8 +237,3 @@ def _reads(calls: Sequence[Call]) -> Checked:
 
 def _is_reused(call: Call) -> bool:
     return call.is_copied and call.kind not in words.NOT_CALLS
-
-
-def _arguments(value: JsonValue) -> Mapping[str, str]:
-    named = value if isinstance(value, dict) else {"input": value}
-    return {name: written(argument, _COMPARED) for name, argument in named.items()}

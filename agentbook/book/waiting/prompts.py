@@ -7,12 +7,13 @@ import logging
 import re
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
-from typing import Literal
+from functools import partial
+from typing import Literal, NamedTuple
 
-from agentbook.base.errors import AgentbookError, OperationRejected
+from agentbook.base.errors import AgentbookError, OperationRejected, UsageError
 from agentbook.base.notices import PREFIX, notify, one_message, redacted
 from agentbook.book.commands import operations
-from agentbook.book.commands.typed_answers import TypedText
+from agentbook.book.commands.typed_answers import TypedText, current_user, json_or_text
 from agentbook.book.reading.interventions import for_user
 from agentbook.book.reading.outcome import summary, until
 from agentbook.book.runtime.core import Core
@@ -21,7 +22,7 @@ from agentbook.book.waiting.waiting_reasons import for_this_book
 from agentbook.durable.journal.approval_requests import call_in, subject_of_approval
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.drivers import asked_by
-from agentbook.durable.runs.pending import ASKING, Waiting, waiting_in
+from agentbook.durable.runs.pending import ASKING, MAY_REPEAT, AnswerName, Waiting, waiting_in
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.outages import be_patient
 from agentbook.views.untrusted_text import sentence
@@ -31,7 +32,26 @@ log = logging.getLogger(__name__)
 _POLL_SECONDS = 0.3
 _CARD_SECONDS = 2.0  # for which a prompt is delayed if no card has replied yet. A later reply withdraws it.
 _LONGEST_QUESTION = 2000
-_DENIAL = re.compile(r"no?(?:[\s,:]+(?P<reason>.*))?", re.IGNORECASE)
+_SEPARATOR = re.compile(r"[\s,:]+")
+
+
+class _Typed(NamedTuple):
+    """How an answer to an approval is typed: one of its `words`, and then its `argument`, if it has one."""
+
+    words: tuple[str, ...]
+    argument: str = ""
+    meaning: str = ""
+
+
+_TYPED: dict[AnswerName, _Typed] = {
+    "keep": _Typed(("keep",), meaning="the earlier one"),
+    "approve": _Typed(("y", "yes")),
+    "deny": _Typed(("n", "no"), "[REASON]"),
+    "approve_for_run": _Typed(("all",), meaning="for the rest of this run"),
+    "edit_arguments": _Typed(("edit",), "JSON"),
+    "pretend": _Typed(("pretend",), "RESULT"),
+    "cancel": _Typed(("end",), meaning="the fork"),
+}
 
 CardPlace = Literal["in this cell", "elsewhere"]
 FindCard = Callable[[asyncio.Event], CardPlace | None]
@@ -139,8 +159,7 @@ async def _prompt_while_open(
 async def _prompt(core: Core, item: Waiting, front_end: Terminal | KernelCell) -> None:
     prompt = "Your answer: "
     if item.kind == "approval":
-        choices = "y, all (for the rest of this run), n" if item.runs_code else "y, n"
-        prompt = f"Approve {sentence(redacted(call_in(item.prompt)), 80)}? [{choices}, or n REASON] "
+        prompt = f"Approve {sentence(redacted(call_in(item.prompt)), 80)}? [{typed_answers(item)}] "
     while front_end.can_prompt:
         line = await front_end.read_line(PREFIX + prompt)
         try:
@@ -150,6 +169,19 @@ async def _prompt(core: Core, item: Waiting, front_end: Terminal | KernelCell) -
             front_end.show(_line(str(rejection)))
             if rejection.reason != "wrong_answer":
                 return
+        except UsageError as error:
+            front_end.show(_line(str(error)))
+
+
+def typed_answers(item: Waiting) -> str:
+    """List what the user can type for each answer of an approval."""
+    choices: list[str] = []
+    for answer in item.answers:
+        typed = _TYPED[answer.name]
+        remarks = list(filter(None, [typed.meaning, answer.may_repeat and MAY_REPEAT]))
+        choice = f"{typed.words[0]} {typed.argument}".rstrip()
+        choices.append(f"{choice} ({'; '.join(remarks)})" if remarks else choice)
+    return ", ".join(choices)
 
 
 async def _submit(core: Core, item: Waiting, line: str) -> bool:
@@ -159,16 +191,26 @@ async def _submit(core: Core, item: Waiting, line: str) -> bool:
     if item.kind == "question":
         await operations.answer(core, item.run, item.subject, TypedText(line))
         return True
-    if line.lower() in ("y", "yes"):
-        await operations.decide(core, item.run, item.subject, True)
-        return True
-    if line.lower() == "all" and item.runs_code:
-        await operations.decide(core, item.run, item.subject, True, for_run=True)
-        return True
-    denial = _DENIAL.fullmatch(line)
-    if denial is not None:
-        await operations.decide(core, item.run, item.subject, False, reason=denial["reason"])
-    return denial is not None
+    word, argument = (*_SEPARATOR.split(line, maxsplit=1), "")[:2]
+    name = next((name for name, typed in _TYPED.items() if word.lower() in typed.words), None)
+    if name is None or (name != "deny" and bool(argument) != bool(_TYPED[name].argument)):
+        return False
+    item.refuse_unless_permitted(name)
+    decide = partial(operations.decide, core, item.run, item.subject)
+    match name:
+        case "keep":
+            await operations.keep(core, item.run, item.subject)
+        case "deny":
+            await decide(False, reason=argument or None)
+        case "edit_arguments":
+            await decide(True, arguments=json_or_text(argument) or argument)
+        case "pretend":
+            await decide(True, value=json_or_text(argument))
+        case "cancel":
+            await operations.cancel(core, item.run, by=current_user())
+        case _:
+            await decide(True, for_run=name == "approve_for_run")
+    return True
 
 
 def _line(text: str) -> str:

@@ -5,8 +5,9 @@ The first element is the title. The arguments follow in their exact form, becaus
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from html import escape
@@ -14,36 +15,65 @@ from itertools import islice
 
 from pydantic import JsonValue
 
+from agentbook.base.notices import printable
 from agentbook.base.value_lines import lines_of
 from agentbook.durable.journal.approval_requests import approval_id, read_prompt, without_warning
+from agentbook.durable.runs.pending import EarlierVersion, Waiting
 from agentbook.history.positions import without_approval
 from agentbook.history.run_history import History
 from agentbook.views import values
 from agentbook.views.chat.types import Ask
+from agentbook.views.reads import with_code
+from agentbook.views.tries import changes_between
 from agentbook.views.untrusted_text import clipped, visible
 
 UNSAFE = '<span class="ab-unsafe" title="After a crash, this call is not started again.">unsafe</span>'
 _IN_TURN = re.compile(r"(\A|/)\d+\.\d")
+_COMPARED = 100_000  # characters of an argument
 _LINE = 2_000
 _LINES = 100
 _TITLE = '<div class="ab-asked">'
 
 
+def approval(item: Waiting, *, reasons: Sequence[str] | None = None) -> str:
+    """Render the question, its reasons and the arguments. `reasons` replaces those of the item."""
+    if not item.tool:  # an older version has stored only the text
+        title, *lines = item.prompt.split("\n  ")
+        return _title(title, item.unsafe) + "".join(map(_reason, lines))
+    shown = _title(f"May {item.tool} run?", item.unsafe)
+    shown += _reason(" ".join(item.reasons if reasons is None else reasons))
+    if item.arguments:
+        shown += _arguments(json.dumps(item.arguments), runs_code=item.runs_code)
+    return shown + warning(item.prompt.removeprefix(without_warning(item.prompt)).strip())
+
+
 @lru_cache(maxsize=32)  # live views poll the pending approvals
-def approval(prompt: str, *, unsafe: bool = False, runs_code: bool = False, known_reason: str = "") -> str:
-    """Render an approval's prompt in full, except for a `known_reason`, which the caller shows in its own way."""
-    request = read_prompt(prompt)
-    recorded = without_warning(prompt)
-    if request is None:
-        title, *lines = recorded.split("\n  ")
-        shown = _title(title, unsafe)
-        shown += "".join(map(_reason, lines))
-    else:
-        shown = _title(f"May {request.name} run?", unsafe)
-        shown += _reason(request.reason.removeprefix(known_reason).strip())
-        if request.arguments:
-            shown += values.exact(request.arguments, runs_code=runs_code)
-    return shown + warning(prompt.removeprefix(recorded).strip())
+def _arguments(serialized: str, *, runs_code: bool) -> str:
+    return values.exact(json.loads(serialized), runs_code=runs_code)
+
+
+def difference(item: Waiting, earlier: EarlierVersion) -> str:
+    """Render how the arguments of a call to approve differ from those of its earlier version."""
+    name = visible(item.tool or "this tool", 60)
+    changes = _changes(json.dumps(earlier.arguments), json.dumps(item.arguments))
+    arguments = "other arguments:" if changes else "the same arguments."
+    caption = f"{earlier.maker.capitalize()} has already called {name}, with {arguments}"
+    return f'<div class="ab-difference"><b>{escape(caption)}</b>{changes}</div>'
+
+
+@lru_cache(maxsize=32)
+def _changes(before: str, after: str) -> str:
+    def texts(serialized: str) -> dict[str, str]:
+        return {name: values.written(value, _COMPARED) for name, value in json.loads(serialized).items()}
+
+    return "".join(change.html() for change in changes_between(texts(before), texts(after)))
+
+
+def hint(text: str) -> str | None:
+    """Render advice, in which an option to copy stands between backticks."""
+    if not text:
+        return None
+    return f'<div class="ab-hint">{with_code(printable(text), "`")}</div>'
 
 
 def _reason(text: str) -> str:
@@ -79,7 +109,7 @@ def about_call(ask: Ask, fields: Mapping[str, JsonValue]) -> Ask:
 
 def placed(ask: Ask, history: History) -> Ask:
     """Add the position of the call that an approval or a halt is about. Omit that of a step, which is its name."""
-    if ask.html is None or ask.kind not in ("approval", "halt"):
+    if ask.html is None or ask.kind not in ("approval", "halt", "unknown"):
         return ask
     keys = (ask.subject, approval_id(ask.subject))
     found = (without_approval(call.position) for call in reversed(history.calls) if call.key in keys)

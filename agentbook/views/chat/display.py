@@ -101,6 +101,11 @@ class Chat:
     stopped_at: tuple[int, ...] = field(default=(), compare=False)
     left_out: LeftOut | None = field(default=None, compare=False)
 
+    @property
+    def is_asking(self) -> bool:
+        """Whether the run cannot continue without the user."""
+        return any(ask.blocks for ask in self.asks)
+
     @cached_property
     def layout(self) -> list[PlacedEntry]:
         """The rows and their counted lines, from top to bottom."""
@@ -448,10 +453,11 @@ def _without_traceback(error: str) -> str:
 
 
 def _html_ask(ask: Ask) -> str:
-    choices = " · ".join(label for label, _ in ask.choices)
-    more = "".join(values.lines(text) for text in (ask.detail, choices) if text)
+    detail = values.lines(ask.detail) if ask.detail else ""
+    labels = " · ".join(button.label.removesuffix("…") for button in ask.buttons)
+    answers = values.lines(labels) if labels else ""
     title = ask.html or f'<b class="ab-text">{escape(ask.title)}</b>'
-    return f'<div class="ab-ask ab-ask-{ask.kind}" role="group">{title}{more}{ask.difference or ""}</div>'
+    return f'<div class="ab-ask ab-ask-{ask.kind}" role="group">{title}{detail}{ask.difference or ""}{answers}</div>'
 
 
 def _html_input(message: InputStatus) -> str:
