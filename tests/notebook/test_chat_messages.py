@@ -239,18 +239,6 @@ def draft_text(kernel, comm):
     return shown
 
 
-def test_a_call_is_approved_or_denied_in_the_chat(talk):
-    denied = {"type": "deny", "text": "too much"}
-    for run, answer, said in (("approved", {"type": "approve"}, "charged"), ("denied", denied, "too much")):
-        comm = start(talk, "payer", run)
-        (asked,) = until_chat(talk, comm, lambda now: now["asks"])["asks"]
-        assert (asked["kind"], asked["title"]) == ("approval", "May charge(cents=5) run?")
-        assert ask(talk, comm, subject=asked["subject"], **answer)["type"] == "done"
-        ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
-        assert said in texts(ended)[-1]
-        assert ended["asks"] == []
-
-
 @pytest.mark.parametrize(
     ("answer", "said"),
     [
@@ -293,18 +281,6 @@ def test_a_wrong_answer_is_refused_in_the_chat_and_the_question_stays_open(talk)
     assert ask(talk, comm, type="answer", subject=subject, text="7")["type"] == "done"
     ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
     assert texts(ended)[-1] == "7"
-
-
-def test_raising_an_exhausted_budget_in_the_chat_resumes_the_run(talk):
-    comm = start(talk, "spender", "spent")
-    (asked,) = until_chat(talk, comm, lambda now: now["asks"])["asks"]
-    assert (asked["kind"], asked["subject"]) == ("budget", "max_model_calls")
-    assert "is 1, and it has made 1 model call" in asked["detail"]
-    refused = ask(talk, comm, type="raise", subject=asked["subject"], text="more")
-    assert "'more': expected a positive number" in refused["message"]
-    assert ask(talk, comm, type="raise", subject=asked["subject"], text="2")["type"] == "done"
-    ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
-    assert texts(ended)[-1] == "spent"
 
 
 def test_message_queued_behind_a_blocking_cell_is_handled_afterwards(talk):

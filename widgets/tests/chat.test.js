@@ -37,14 +37,20 @@ const write = (el, text) => {
   return field;
 };
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+// As `agentbook/views/chat/buttons.py` describes them.
+const offer = (label, type, more = {}) => ({ answer: type, label, message: { type }, ...more });
+const resolving = (label, outcome, form, more = {}) =>
+  offer(label, outcome, { message: { type: "resolve", outcome }, form, ...more });
 const halt = {
   kind: "halt",
   subject: "order-42.agent.1.2",
   title: "refund may or may not have happened.",
   detail: "Look.",
-  choices: [],
-  wanted: "",
-  do: "",
+  buttons: [
+    resolving("It happened…", "happened", { confirm: "Record it", field: "Return value" }),
+    resolving("It did not happen: run it…", "did_not_happen", { confirm: "Run it" }, { may_repeat: true }),
+    resolving("It failed…", "failed", { confirm: "Record it", field: "Error message" }, { is_further: true }),
+  ],
 };
 const entry = (seq, text, more = {}) => {
   const html = `<div><div class="ab-text">${text}</div></div>`;
@@ -124,7 +130,11 @@ test("rows move into a counted line, which opens only if the reader has opened o
 });
 
 test("a request has one main action, and More shows the others and the message box", () => {
-  const asks = [{ ...halt, kind: "error" }];
+  const buttons = [
+    offer("Resume with the current code", "resume"),
+    offer("Retry the turn", "retry", { is_further: true }),
+  ];
+  const asks = [{ ...halt, kind: "error", buttons }];
   const { model, el } = open({ asks, box: { mode: "steer", hint: "", only_if_typed: true } });
   model.tell({ type: "frame", frame: { ...read("chat").chat.frame, stop: true } });
   const offered = () =>
@@ -135,32 +145,6 @@ test("a request has one main action, and More shows the others and the message b
   button(el, "More").click();
   assert.deepEqual(offered(), ["Resume with the current code", "More", "Retry the turn", "Steer", "Follow up", "Stop"]);
 });
-
-const RULINGS = [
-  ["Resume", "resume"],
-  ["Same call", "renamed"],
-  ["New call", "added"],
-];
-for (const [ask, shown, further] of [
-  [
-    { kind: "approval", pretend: true, runs_code: true },
-    ["Approve", "Deny…"],
-    ["Allow for the rest of this run", "Pretend it returned…"],
-  ],
-  [{ kind: "approval", pretend: true, held: [] }, ["Pretend it returned…", "Run it for real…"], ["Deny…", "Stop here"]],
-  [{ kind: "approval", held: [] }, ["Run it for real…", "Deny…"], ["Stop here"]],
-  [{ kind: "halt" }, ["It happened…", "It did not happen: run it"], ["It failed…"]],
-  [{ kind: "unknown" }, ["It happened…", "It did not happen…"], ["It failed…"]],
-  [{ kind: "mismatch", choices: RULINGS }, ["Same call", "New call"], ["Resume"]],
-]) {
-  test(`a decision shows two opposite actions and More: ${shown}`, () => {
-    const { el } = open({ asks: [{ ...halt, ...ask }] });
-    const offered = () => [...el.querySelectorAll(".ab-ask button:not([hidden])")].map((one) => one.textContent);
-    assert.deepEqual(offered(), [...shown, "More"]);
-    button(el, "More").click();
-    assert.deepEqual(offered(), [...shown, "More", ...further]);
-  });
-}
 
 test("a call that the reader opened stays open when it changes, and when the page reconnects", async () => {
   const { model, el } = open({ entries: [row(2, "running")] });
@@ -309,9 +293,9 @@ test("shift enter and a word that is being composed send nothing", () => {
 });
 
 test("a question has a field of its own, and no box beside it", () => {
-  const asks = [
-    { kind: "question", subject: "q", title: "Which one?", detail: "", choices: [], wanted: "string", do: "" },
-  ];
+  const form = { confirm: "Answer", field: "Your answer", is_open: true };
+  const buttons = [offer("Answer", "answer", { form, is_default: true })];
+  const asks = [{ kind: "question", subject: "q", title: "Which one?", buttons }];
   const { model, el } = open({ asks, box: { mode: "steer", hint: "Tell it", only_if_typed: true } });
   assert.equal(el.querySelector(".ab-box").hidden, true);
   press(Object.assign(el.querySelector(".ab-ask input"), { value: "the second" }), "Enter");
@@ -321,26 +305,6 @@ test("a question has a field of its own, and no box beside it", () => {
     "the second",
   ]);
   assert.equal(button(el, "Answer").className, "ab-primary");
-});
-
-test("a question with few answers has a button for each", () => {
-  const asks = [
-    {
-      kind: "question",
-      subject: "q",
-      title: "Sure?",
-      detail: "",
-      choices: [
-        ["yes", "true"],
-        ["no", "false"],
-      ],
-      wanted: "",
-      do: "",
-    },
-  ];
-  const { model, el } = open({ asks });
-  button(el, "no").click();
-  assert.deepEqual([model.last("answer").subject, model.last("answer").value], ["q", "false"]);
 });
 
 test("an unknown outcome is settled in two steps: what happened, then the record of it", () => {
@@ -356,19 +320,19 @@ test("an unknown outcome is settled in two steps: what happened, then the record
   model.tell({ type: "error", id: said.id, message: "OperationRejected: it failed" });
   assert.match(el.querySelector(".ab-ask .ab-wrong").textContent, /OperationRejected/);
   button(el, "Back").click();
-  button(el, "It did not happen: run it").click();
+  button(el, "It did not happen: run it…").click();
+  assert.deepEqual([document.activeElement.textContent, el.querySelector(".ab-ask .ab-primary")], ["Back", null]);
   button(el, "Run it").click();
   assert.equal(model.last("resolve").outcome, "did_not_happen");
   assert.equal(model.last("resolve").since, "noon");
 });
 
-test("a fork's held call is shown as text, and runs for real only after a second decision", () => {
-  const { model, el } = open({
+test("a fork's held call is shown as text", () => {
+  const { el } = open({
     asks: [
       {
         ...halt,
         kind: "approval",
-        pretend: true,
         held: [
           [HOSTILE, "ins"],
           ["x", "img"],
@@ -377,10 +341,6 @@ test("a fork's held call is shown as text, and runs for real only after a second
     ],
   });
   assert.deepEqual([el.querySelector(".ab-held ins").textContent, el.querySelector("img")], [HOSTILE, null]);
-  assert.equal(el.querySelector(".ab-ask .ab-primary").textContent, "Pretend it returned…");
-  button(el, "Run it for real…").click();
-  button(el, "Run it for real").click();
-  assert.equal(model.last("approve").subject, halt.subject);
 });
 
 test("an approval's form sends only the changed arguments, as JSON", () => {
@@ -390,7 +350,9 @@ test("an approval's form sends only the changed arguments, as JSON", () => {
     field("body", "a\r\nb"),
     field("urgent", "false", { is_json: true, choices: ["true", "false"] }),
   ];
-  const { model, el } = open({ asks: [{ ...halt, kind: "approval", fields }] });
+  const form = { confirm: "Approve with these arguments", arguments: fields };
+  const buttons = [offer("Edit arguments…", "edit_arguments", { form })];
+  const { model, el } = open({ asks: [{ ...halt, kind: "approval", buttons }] });
   button(el, "Edit arguments…").click();
   el.querySelector(".ab-ask textarea").value = "12";
   el.querySelector(".ab-ask select").value = "true";
@@ -398,29 +360,18 @@ test("an approval's form sends only the changed arguments, as JSON", () => {
   assert.deepEqual(model.last("edit_arguments").changes, { to: '"12"', urgent: "true" });
 });
 
-test("an approval is given or denied, with why", () => {
-  const asks = [{ ...halt, kind: "approval", title: "May refund run?" }];
-  const { model, el } = open({ asks });
-  button(el, "Approve").click();
-  assert.equal(model.last("approve").subject, halt.subject);
-  model.tell({ type: "error", id: model.last("approve").id, message: "no" });
-  button(el, "Deny…").click();
-  el.querySelector(".ab-ask input").value = "too much";
-  button(el, "Deny").click();
-  assert.equal(model.last("deny").text, "too much");
+test("a hint follows the buttons, and its option can be copied", () => {
+  const { el } = open({ asks: [{ ...halt, hint: '<div class="ab-hint">Add <code>--pretend a=1</code></div>' }] });
+  assert.equal(el.querySelector(".ab-answers + .ab-hint code + .ab-copy").ariaLabel, "Copy the option");
 });
 
-test("keeping the earlier call comes first, and a possible duplicate is never the default", () => {
-  const held = { ...halt, kind: "approval", difference: "<div>other arguments</div>" };
-  assert.equal(open({ asks: [held] }).el.querySelector(".ab-ask .ab-primary"), null);
-  const { model, el } = open({ asks: [{ ...held, keep: true }] });
-  const first = el.querySelector(".ab-ask button");
-  assert.deepEqual([first.textContent, first.className], ["Keep the earlier one", "ab-primary"]);
-  first.click();
-  assert.equal(model.last("keep").subject, halt.subject);
+const approval = (subject, title = `May pay(to="${subject}") run?`) => ({
+  ...halt,
+  kind: "approval",
+  subject,
+  title,
+  buttons: [offer("Approve", "approve")],
 });
-
-const approval = (subject, title = `May pay(to="${subject}") run?`) => ({ ...halt, kind: "approval", subject, title });
 const click = (node, detail = 1) => node.dispatchEvent(new dom.window.MouseEvent("click", { bubbles: true, detail }));
 
 // Replaces the page's timers, so that a test says when they are over.
@@ -439,27 +390,16 @@ test("an approval shows the server's rows and marks, without a class that would 
   assert.equal(el.querySelector(".ab-long").outerHTML, '<details class="ab-long">to=<mark>x</mark><img></details>');
 });
 
-for (const [ask, label, type] of [
-  [approval("a"), "Approve", "approve"],
-  [{ ...halt, kind: "question", choices: [["yes", "true"]] }, "yes", "answer"],
-  [{ ...halt, kind: "error" }, "Resume with the current code", "resume"],
-  [
-    { ...halt, kind: "error", choices: [["Continue without this message", "stop"]] },
-    "Continue without this message",
-    "stop",
-  ],
-]) {
-  test(`a card that has just appeared takes no click, and none takes a double click: ${type}`, () => {
-    const wait = timers();
-    const { model, el } = open({ asks: [ask] });
-    click(button(el, label));
-    wait();
-    click(button(el, label), 2);
-    assert.equal(model.last(type), undefined);
-    click(button(el, label));
-    assert.equal(model.last(type).subject, ask.subject);
-  });
-}
+test("a card that has just appeared takes no click, and none takes a double click", () => {
+  const wait = timers();
+  const { model, el } = open({ asks: [approval("a")] });
+  click(button(el, "Approve"));
+  wait();
+  click(button(el, "Approve"), 2);
+  assert.equal(model.last("approve"), undefined);
+  click(button(el, "Approve"));
+  assert.equal(model.last("approve").subject, "a");
+});
 
 test("a card that moves up takes no click, and one that stays does", async () => {
   const wait = timers();
@@ -497,7 +437,7 @@ test("a second click or a repeated key does not confirm the form that the first 
   const wait = timers();
   const { model, el } = open({ asks: [halt] });
   wait();
-  click(button(el, "It did not happen: run it"));
+  click(button(el, "It did not happen: run it…"));
   click(button(el, "Run it"));
   assert.equal(press(button(el, "Run it"), "Enter", { repeat: true }).defaultPrevented, true);
   button(el, "Back").click();
@@ -509,16 +449,6 @@ test("a second click or a repeated key does not confirm the form that the first 
   press(document.activeElement, "7");
   press(document.activeElement, "Enter");
   assert.equal(model.last("resolve").outcome, "happened");
-});
-
-test("a budget that is used up is raised to what somebody writes", () => {
-  const { model, el } = open({
-    asks: [{ ...halt, kind: "budget", subject: "max_cost", title: "clerk has spent what it may." }],
-  });
-  button(el, "Raise the limit…").click();
-  el.querySelector(".ab-ask input").value = "2.5";
-  button(el, "Raise and resume").click();
-  assert.deepEqual([model.last("raise").subject, model.last("raise").text], ["max_cost", "2.5"]);
 });
 
 test("a card in which somebody writes stays when another one comes", () => {

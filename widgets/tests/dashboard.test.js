@@ -161,7 +161,8 @@ test("arrows walk the runs and no key reaches the notebook", async () => {
 });
 
 test("an answer goes to its run, and what was typed outlives a change and a refusal", async () => {
-  const asks = [{ kind: "question", subject: "size", title: "Which size?", choices: [] }];
+  const buttons = [{ label: "Answer", message: { type: "answer" }, form: { field: "Your answer", is_open: true } }];
+  const asks = [{ kind: "question", subject: "size", title: "Which size?", buttons }];
   const { model, el } = await open([line("a", { asks }), line("b", { asks })]);
   const field = el.querySelectorAll(".ab-field")[1];
   field.value = "XL";
@@ -180,7 +181,7 @@ test("a run's requests say how long the oldest has waited", async () => {
     kind: "question",
     subject: `q${minutes}`,
     title: "?",
-    choices: [],
+    buttons: [],
     since: new Date(Date.now() - minutes * 60_000).toISOString(),
   });
   const { el } = await open([line("a", { asks: [ask(2), ask(7)] })]);

@@ -163,7 +163,7 @@ async def _prompt(core: Core, item: Waiting, front_end: Terminal | KernelCell) -
     while front_end.can_prompt:
         line = await front_end.read_line(PREFIX + prompt)
         try:
-            if await _submit(core, item, line.strip()):
+            if await submit_line(core, item, line.strip()):
                 return
         except OperationRejected as rejection:
             front_end.show(_line(str(rejection)))
@@ -184,7 +184,7 @@ def typed_answers(item: Waiting) -> str:
     return ", ".join(choices)
 
 
-async def _submit(core: Core, item: Waiting, line: str) -> bool:
+async def submit_line(core: Core, item: Waiting, line: str) -> bool:
     """Store a line as the answer. Return False if it is none: a stray Enter must not decide anything."""
     if not line:
         return False

@@ -71,7 +71,7 @@ def test_a_stop_leaves_the_rejected_message_out_and_the_queued_one_is_answered(b
         run.wait()
         run.follow_up(rejected)
     (ask,) = halted(run).chat.asks
-    assert ask.choices == (("Continue without this message", "stop"),)
+    assert (ask.buttons[1].label, ask.buttons[1].answer) == ("Continue without this message", "stop")
     run.follow_up("Thanks.")
     assert run.stop()
     wait_until(lambda: run.inputs()[-1].state == "done" or run.status == "halted")
@@ -125,8 +125,8 @@ def test_the_button_withdraws_exactly_the_messages_that_the_halt_names(new_book)
         run.wait(DEADLINE)
     run.follow_up("This came after the halt.", request_id="third")
     (ask,) = run.chat.asks
-    ((label, command),) = ask.choices
-    click = {"type": command, "subject": ask.subject, "since": ask.since}
+    label = ask.buttons[1].label
+    click = {**ask.buttons[1].message, "subject": ask.subject, "since": ask.since}
     assert book.core.service.call(act, run, click)
     states = {item.request_id: item.state for item in run.inputs()}
     assert [name for name, state in states.items() if state == "withdrawn"] == ["first", "second"]

@@ -198,7 +198,7 @@ async def test_an_agent_that_was_part_of_a_block_or_a_workflow_is_not_started_ag
         await book.start(support, "Go.", run_id="support")
     (ask,) = book.get("support").chat.asks
     assert "0.1.0" in ask.detail
-    assert "renamed" not in dict(ask.choices).values()
+    assert "renamed" not in [button.answer for button in ask.buttons]
     with pytest.raises(UsageError, match=advice):
         book.get("support").override("renamed", "shop", "clerk")
     assert agents.bank == []

@@ -149,12 +149,10 @@ def test_lists_of_runs_and_halts_are_lists_that_show_themselves_as_tables():
     info = RunInfo("r", "billing", "failed", "2026-01-01T00:00:00Z", 2, cause=HOSTILE)
     runs = RunList([info])
     assert runs == [info]
-    halt = Waiting(
-        "halt", "r", "r.agent.0.1", "refund", "2026-01-01T00:00:00Z", "r.resolve(k)", "agentbook resolve r k"
-    )
+    halt = Waiting("halt", "r", "k", "refund", "2026-01-01T00:00:00Z")
     waiting = WaitingList([halt])
     # As IPython does it, which has a printer of its own for lists.
-    assert "r.resolve(k)" in DisplayFormatter().format(waiting)[0]["text/plain"]
+    assert ".resolve('k', value=…)" in DisplayFormatter().format(waiting)[0]["text/plain"]
     assert DisplayFormatter().format(WaitingList())[0]["text/plain"] == "nothing is waiting for you"
     assert DisplayFormatter().format(runs)[0]["text/plain"].startswith("runs · 1")
     for shown in (runs, waiting):

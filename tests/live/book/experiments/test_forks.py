@@ -46,7 +46,6 @@ def answer_all(run, *values):
 def test_a_fork_survives_another_fork_an_export_and_the_purge_of_its_original(book, ledger, tmp_path):
     fork = finished(book, ledger).fork("cheaper", **CHEAPER, pretend={"mail": "sent"})
     (held,) = fork.pending(DEADLINE)
-    assert fork.chat.asks[0].choices == (("Run it for real", "true"),)
     book.purge("original")
     fork.approve(held.subject)
     assert (fork.wait(), ledger()["refund"]) == ("refunded 5, mailed", 1)

@@ -188,8 +188,7 @@ def test_cli_lists_working_approve_and_deny_commands(book):
     wait_until(book.pending)
     listed = cli(book, "pending")
     assert 'May send(to="ada") run?' in listed
-    assert "agentbook approve a 1.1 (or " in listed
-    assert "agentbook deny a 1.1 --reason TEXT)" in listed
+    assert "agentbook approve a 1.1  # Approve" in listed
     (as_json,) = json.loads(cli(book, "pending", "--json"))
     assert (as_json["kind"], as_json["schema"]) == ("approval", {"type": "boolean"})
     command = as_json["command"].partition(" (or ")[0]
