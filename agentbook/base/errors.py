@@ -486,16 +486,7 @@ class RunWaiting(AgentbookError):
         questions: The ids of the open questions, to pass to `Run.answer`.
     """
 
-    def __init__(
-        self,
-        run: str,
-        waiting_for: str,
-        questions: Sequence[str] = (),
-        prompts: Sequence[str] = (),
-        positions: dict[str, str] | None = None,
-    ) -> None:
-        advice = "".join(f'Question: "{prompt}" ' for prompt in prompts)
-        advice += "; ".join(how_to_answer(run, question, positions) for question in questions)
+    def __init__(self, run: str, waiting_for: str, questions: Sequence[str] = (), advice: str = "") -> None:
         message = f"Run {run} is waiting {waiting_for}".rstrip()
         if advice:
             message += f". {advice}"

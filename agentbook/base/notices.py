@@ -194,12 +194,10 @@ def restart_notice(gone: str) -> str:
     )
 
 
-def how_to_answer(run: str, question: str, positions: dict[str, str] | None = None) -> str:
+def how_to_answer(run: str, question: str) -> str:
     root = run.partition("~")[0]
-    key = question.removeprefix("approve:")
-    if key != question:
-        call = (positions or {}).get(key, key)
-        return f"To decide: run.approve({call!r}) or run.deny({call!r}), or `agentbook approve {root} {_quoted(call)}`"
+    if question.startswith("approve:"):
+        return "`agentbook pending` and run.pending() show how it can be answered."
     return f"To answer: run.answer({question!r}, …), or `agentbook answer {root} {_quoted(question)} VALUE`"
 
 

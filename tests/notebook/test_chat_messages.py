@@ -71,12 +71,9 @@ def ended(request):
     return str(request.messages[-1].output or request.messages[-1].error)
 
 
-payer = Agent("payer", model=ScriptedModel([ToolCall("charge", {"cents": 5}), ended]), tools=[charge])
 late_payer = Agent("late_payer", model=ScriptedModel([pay_later, ended]), tools=[charge])
 sender = Agent("sender", model=ScriptedModel([ToolCall("send", {"what": "it"}), ended]), tools=[send])
 asker = Agent("asker", model=ScriptedModel([ToolCall("choose", {}), ended]), tools=[choose])
-once = agentbook.Budget(max_model_calls=1)
-spender = Agent("spender", model=ScriptedModel([ToolCall("none", {}), "spent"]), budget=once)
 counter = Agent("counter", model=ScriptedModel([ToolCall("count_them", {}), ended]), tools=[count_them])
 """
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from agentbook.base.ids import root_of
-from agentbook.durable.journal.approval_requests import key_of_approval, subject_of_approval
+from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.error_locations import place_in_user_code
 from agentbook.durable.journal.records import (
     TERMINAL,
@@ -28,10 +28,9 @@ from agentbook.durable.journal.records import (
     Stopped,
 )
 from agentbook.history.calls import Call
-from agentbook.history.positions import without_approval
 from agentbook.history.processes import Handover
 from agentbook.views import model_activity, words
-from agentbook.views.call_words import FAILED, LABEL_LENGTH, Mark, activity_of, describe, is_in_flight
+from agentbook.views.call_words import FAILED, Mark, activity_of, describe, is_in_flight
 from agentbook.views.listings import returned_by
 from agentbook.views.run_head import paused
 from agentbook.views.timeline.bars import Bar
@@ -196,17 +195,9 @@ def _show_progress(row: Row, call: Call, line: Line) -> None:
 
 
 def _how_to_answer(question: Call) -> str:
-    key = subject_of_approval(question.key)
-    run = root_of(question.run)
-    if key is None:
-        return visible(shlex.join(["agentbook", "answer", run, question.key, "VALUE"]), 400)
-    if len(str(question.input)) > LABEL_LENGTH:
-        return "agentbook pending"  # which shows the arguments that the row leaves out, and then the command
-    position = without_approval(question.position)
-    # A step's name may be taken by another call, and a sub-agent's own timeline does not count from the root.
-    is_unambiguous = question.run == run and "@" not in key
-    reference = position if is_unambiguous else key
-    return visible(shlex.join(["agentbook", "approve", run, reference]), 400)
+    if key_of_approval(question.key) is not None:
+        return "agentbook pending"  # which shows the arguments in full, and the answers that are permitted now
+    return visible(shlex.join(["agentbook", "answer", root_of(question.run), question.key, "VALUE"]), 400)
 
 
 def _remark(line: Line) -> Row:

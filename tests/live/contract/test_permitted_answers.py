@@ -363,7 +363,7 @@ def test_each_permitted_answer_settles_its_item_and_has_only_the_expected_effect
 
 
 def buttons_in_views(run, item):
-    """Return the buttons for an item in the live card, which the web page shares, in the dashboard and in `Run.chat`."""
+    """Yield an item's buttons in the live card, which the web page shares, in the dashboard and in `Run.chat`."""
 
     async def read():
         card, runs = RunViews(run.book, run.id), LiveRuns(run.book)

@@ -217,7 +217,7 @@ def test_waiting_until_a_pause_reports_the_question_and_how_to_answer(book):
     with pytest.raises(RunWaiting) as caught:
         run.wait(until="pause")
     assert caught.value.questions == ("colour",)
-    assert "run.answer('colour', …)" in str(caught.value)
+    assert "book.get('q').answer('colour', …)" in str(caught.value)
     assert "agentbook answer q colour" in str(caught.value)
     run.answer("colour", "blue")
     assert run.wait() == "blue"
@@ -240,7 +240,7 @@ def test_halt_and_question_show_the_next_step(book):
     with pytest.raises(RunHalted, match=r"\.resolve\('1.1', value=…\)\n.*agentbook pending"):
         run.wait()
     asked = book.start(agent(send, "sender", to="ada"), run_id="a")
-    with pytest.raises(RunWaiting, match=r"run.approve\('1.1'\).*agentbook approve a 1.1"):
+    with pytest.raises(RunWaiting, match=r"book.get\('a'\).approve\('1.1'\) or .deny"):
         asked.wait(until="pause")
     assert [record.id for record in asked.journal() if isinstance(record, Question)] == ["approve:a.agent.0.1"]
 
