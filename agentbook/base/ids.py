@@ -228,3 +228,8 @@ def subject_of(typed: str, run: str) -> str:
     root = root_of(run)
     outside = rf"\A(approve:|){BOOK_PREFIX}{re.escape(first_run_of_row(root))}(?=[.~])"
     return re.sub(outside, lambda found: found[1] + root, typed)
+
+
+def plain_id(message: str) -> str:
+    """Return the request id of a cell's message without the suffix that it gets when it is sent again."""
+    return message.partition(".")[0]

@@ -13,6 +13,7 @@ from agentbook.base import codec
 from agentbook.base.state.folders import without_internal
 from agentbook.base.state.values import Changes, StoredValue
 from agentbook.base.usage import Usage, is_auxiliary, total_usage
+from agentbook.durable.journal.approval_requests import KEPT
 from agentbook.durable.journal.records import (
     CallReport,
     ErrorInfo,
@@ -230,7 +231,7 @@ class Call:
         child: the id of the sub-agent's run, if this call started one.
         source: where the outcome came from if the call was not executed: a call of a fork's original or of an earlier
             try, such as ``order-42#2.1``; ``edited``, ``pretend`` or ``denial`` in a fork; ``supplied`` by
-            `Run.approve`; or ``recording``. Otherwise None.
+            `Run.approve`; ``kept order-42#2.1`` if the user has kept that result; or ``recording``. Otherwise None.
         done_by: the tool or step that owns the call's effect key, if that has another name.
         saga: the saga that a step belongs to.
         branch: the path of the asyncio task that made a step, question or sleep.
@@ -345,7 +346,14 @@ class Call:
     @property
     def is_copied(self) -> bool:
         """True if a fork or a try took the outcome from an earlier run. `source` then names that run's call."""
-        return self.source is not None and "#" in self.source
+        return self.source is not None and "#" in self.source and self.kept_source is None
+
+    @property
+    def kept_source(self) -> str | None:
+        """The call of an earlier try whose result the user has kept instead of approving this call, or None."""
+        if self.source is None or not self.source.startswith(KEPT):
+            return None
+        return self.source.removeprefix(KEPT)
 
     @property
     def input(self) -> JsonValue:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from agentbook.base.errors import UsageError
-from agentbook.base.ids import CELL_REQUEST, OPENING, first_try, text_token, try_number
+from agentbook.base.ids import CELL_REQUEST, OPENING, first_try, plain_id, text_token, try_number
 from agentbook.base.optional_libraries import ipython_shell, kernel_request
 from agentbook.book import Book, Run
 from agentbook.book.run import snapshot_of
@@ -118,11 +118,6 @@ conversations = _Conversations()
 def repeated_id(message: str) -> str:
     """Return a new request id for a message that is sent again."""
     return f"{plain_id(message)}.{secrets.token_hex(4)}"
-
-
-def plain_id(message: str) -> str:
-    """Return the request id from which a `repeated_id` was made."""
-    return message.partition(".")[0]
 
 
 def newest_of(run: Run) -> Run:

@@ -82,6 +82,24 @@ def test_the_card_of_an_edited_follow_up_keeps_to_its_exchange_in_other_tries(ke
     assert answers(chat(kernel, card, "completed")) == ["sent secnod"]
 
 
+def test_an_edited_follow_up_is_the_same_message_for_keep_and_that_of_another_cell_is_not(kernel):
+    def is_same_message(text, cell):
+        kernel.execute(f"%followup {text}", cellId=cell)
+        found = kernel.value("book.get(book.last_run).pending(600)[0].earlier.is_same_message")
+        kernel.execute("held = book.get(book.last_run)\nheld.deny(held.pending()[0].subject)\nheld.wait()")
+        return found == "True"
+
+    kernel.execute("clerk = clerk_with('Keeps.')")
+    kernel.execute("%%turn clerk --wait\nkeeping", cellId="keeping")
+    kernel.execute("%followup --wait Ada", cellId="to Ada")
+    assert is_same_message("Dear Ada", "to Ada")
+
+    kernel.execute("clerk = clerk_with('Still keeps.')")
+    kernel.execute("%%turn clerk --wait\nkeeping", cellId="keeping")
+    assert not is_same_message("Bob", "to Bob")
+    assert is_same_message("Hello Ada", "to Ada")
+
+
 def test_a_try_without_the_message_of_a_card_does_not_show_the_answer_to_another(kernel):
     kernel.execute("clerk = clerk_with('Asked once.')")
     kernel.execute("%%turn clerk --wait\nearly", cellId="early")

@@ -12,7 +12,6 @@ from agentbook.book import Book, Run, tries
 from agentbook.book.commands import operations
 from agentbook.book.commands.options import ResumeFilters
 from agentbook.book.commands.typed_answers import current_user, json_or_text
-from agentbook.book.live.try_reader import keep_earlier
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import Waiting, waiting_in
 from agentbook.views.messages import Message
@@ -60,7 +59,7 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
         case "pretend":
             await operations.decide(book.core, run.id, subject, True, by=by, value=json_or_text(text))
         case "keep":
-            await keep_earlier(book.core, run.id, subject, by)
+            await operations.keep(book.core, run.id, subject, by=by)
         case "resolve":
             value = json_or_text(text) if text.strip() else None
             outcome = operations.outcome_arguments(message.get("outcome"), value, text.strip())

@@ -9,10 +9,7 @@ from dataclasses import replace
 from pydantic import JsonValue
 
 from agentbook.base import codec
-from agentbook.base.errors import OperationRejected
 from agentbook.base.ids import OPENING, try_id, try_number
-from agentbook.book.commands import operations
-from agentbook.book.runtime.core import Core
 from agentbook.book.tries import OtherEffect, TryReuse, reuse_of, tries_among
 from agentbook.durable.calls.rereads import Checked, WhyNotRun, why_kept
 from agentbook.durable.journal.approval_requests import argument_lines, key_of_approval
@@ -254,22 +251,6 @@ def _result_of(call: Call) -> codec.Encoded | None:
     return codec.Encoded(call.end.value)
 
 
-async def keep_earlier(core: Core, run: str, subject: str, by: str | None) -> None:
-    """Answer the approval of a call with the result of the one earlier call that it may replace.
-
-    Raises:
-        OperationRejected: (``moved_on``) The call does not wait, or there is no single such result.
-    """
-    reader = TryReader(core.connection)
-    await reader.read((await storage.require(core.connection, run)).snapshot)
-    difference = reader.facts and reader.facts.held.get(subject)
-    if difference is None or difference.result is None:
-        raise OperationRejected(f"Call {subject:.200} of run {run} has no earlier result to keep now.", "moved_on")
-    reason = f"kept the result of {difference.maker}"
-    result = codec.decode(difference.result.stored)
-    await operations.decide(core, run, subject, True, by=by, reason=reason, value=result)
-
-
 def _in_brief(sections: Mapping[str, str], other: Mapping[str, str]) -> dict[str, str]:
     """Reduce each tool that the `other` request lacks to its first line, without its schema."""
     return {
@@ -283,6 +264,9 @@ def _remark(call: Call, reuse: TryReuse) -> str:
     changes = reuse.changed_arguments.get(call.source or "")
     if changes:
         remarks.append(f"It ran with arguments that you edited: {visible(', '.join(argument_lines(changes)), 400)}.")
+    kept = reuse.kept.get(call.source or "")
+    if kept is not None:
+        remarks.append(f"It has not run: you kept the result of {words.maker(kept, call.run)}.")
     if call.source in reuse.edited_effects:
         remarks.append(words.edited_effect(call.name))
     if call.kept:

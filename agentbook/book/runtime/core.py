@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 
 from agentbook.book.runtime.definitions import Definitions
@@ -14,3 +15,4 @@ class Core(Runtime):
 
     def __post_init__(self) -> None:
         self.definitions = Definitions(self)
+        self.keeping = asyncio.Lock()  # two approvals that are answered at once must not keep the same result

@@ -3,7 +3,7 @@
 An approval is a question with the id ``approve:{key}`` and a digest of the tool name and exact arguments, so approving
 one call never approves another. Its answer is true, false, ``{"arguments": changes}`` or ``{"value": result}``. An
 intent holds the approved arguments, and is matched by the requested ones. `durable/calls/positional/approvals.py` asks
-for approvals.
+for approvals. ``{"value": result, "kept": source}`` keeps the result of an earlier try's call.
 
 A tool that runs code has two more rules, which `decide_code_call` applies on every route. The answer
 ``{"for_run": true}`` is also a **permission** for the tool's later calls in this journal. An interrupted call needs a
@@ -33,6 +33,9 @@ BY_RULE = "the tool's rule"
 
 SUPPLIED = "supplied"
 """The `Call.source` of a call that did not run, because the user supplied its result instead of an approval."""
+
+KEPT = "kept "
+"""Precedes the earlier call in the `Call.source` of a call for which the user has kept that call's result."""
 
 MIXED_SCRIPTS = "Warning: a word in mixed scripts can imitate another: "
 """The start of the line that `with_warning` adds to a prompt."""
@@ -138,9 +141,15 @@ def verdict(value: JsonValue) -> Literal["approved", "supplied", "denied"]:
     fields = list(value) if isinstance(value, dict) else None
     if value is True or value == FOR_RUN or fields == ["arguments"]:
         return "approved"
-    if fields == ["value"]:
+    if fields in (["value"], ["value", "kept"], ["kept", "value"]):
         return "supplied"
     return "denied"
+
+
+def kept_source(value: JsonValue) -> str | None:
+    """Return the `Call.source` of the earlier call whose result the answer to an approval keeps, if it keeps one."""
+    source = value.get("kept") if isinstance(value, dict) else None
+    return source if isinstance(source, str) else None
 
 
 def changed_arguments(answer: Answer | None) -> dict[str, JsonValue]:

@@ -40,10 +40,14 @@ class Amendment(NamedTuple):
     """An answer to an approval beyond yes and no: changed ``arguments``, a ``value`` for the call, or ``for_run``.
 
     It has its own type, so that a caller who may only answer questions cannot send it as JSON.
+
+    Attributes:
+        kept: the earlier call whose result the ``value`` is, if the user keeps one.
     """
 
     field: Literal["arguments", "value", "for_run"]
     content: object
+    kept: str | None = None
 
 
 async def answer(
@@ -70,12 +74,14 @@ async def answer(
     # A sub-agent's questions are answered through the root run, because only the root waits and is woken.
     run = root_of(run)
     snapshot = (await storage.require(connection, run)).snapshot
-    question = await _find_question_id(connection, snapshot, subject_of(question, run))
+    question = await find_question_id(connection, snapshot, subject_of(question, run))
     identity = f"{inputs.ANSWER}{question}"
     amendment = None
     if isinstance(value, Amendment):
         amendment = value
         value = {amendment.field: amendment.content}
+        if amendment.kept is not None:
+            value = codec.Encoded({"value": codec.encode(amendment.content), "kept": amendment.kept})
     existing = await inputs.get(connection, run, snapshot.step_name, identity)
     if existing is not None and not existing.is_void:
         return await _first_answer(connection, question, existing, value, redactor)
@@ -171,7 +177,7 @@ async def _first_answer(
     return first
 
 
-async def _find_question_id(connection: Connection, run: RunSnapshot, asked: str) -> str:
+async def find_question_id(connection: Connection, run: RunSnapshot, asked: str) -> str:
     """Return the id of a question. An answer never goes to a later one of the same name, which the user has not read.
 
     Raises:

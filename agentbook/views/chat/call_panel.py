@@ -218,7 +218,7 @@ def _outcome(end: Event, limits: DisplayLimits) -> str:
     else:
         shown = values.render(end.value, limits)
     source = words.source(end.call)
-    if end.call and end.call.is_exported and end.call.origin == "from an earlier try":
+    if end.call and end.call.is_exported and end.call.is_copied and end.call.origin == "from an earlier try":
         run, _, position = visible(end.call.source or "", 600).partition("#")
         source = f"reused from call {position} of the earlier run {run}"
     if source:

@@ -103,6 +103,22 @@ def test_changed_data_gives_a_new_answer_and_no_read_executes_twice(book, agent)
 
 
 @routes
+@pytest.mark.parametrize("is_denied", [True, False], ids=["denied", "supplied"])
+def test_a_call_that_has_never_run_is_not_named_as_an_effect(book, agent, is_denied):
+    for style in ("Be brief.", "Be kind."):  # the second try reuses the decision
+        clerk = agent("mail a", approve=True, style=style)
+        run = start(book, clerk)
+        for request in run.pending(DEADLINE):
+            if is_denied:
+                run.deny(request.subject)
+            else:
+                run.approve(request.subject, value="sent")
+        run.wait(DEADLINE)
+
+        assert verdict(book, run, clerk).checked.not_run == {}
+
+
+@routes
 @pytest.mark.rule("a-check-leaves-no-trace")
 def test_an_unchanged_cell_reads_again_and_writes_nothing(book, agent):
     clerk = agent("read price", "mail a", "read price", read=look)

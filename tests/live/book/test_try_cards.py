@@ -7,10 +7,10 @@ from typing import get_args
 import pytest
 from support import planned_agents
 from support.deadlines import DEADLINE
-from support.planned_agents import edited_mail, edited_read, logged, planned_agent, planned_pydantic_agent
+from support.planned_agents import edited_mail, edited_read, planned_agent
 from support.processes import wait_until
 
-from agentbook import OperationRejected, load, tool
+from agentbook import load
 from agentbook.base.ids import CELL_REQUEST, OPENING
 from agentbook.book import tries
 from agentbook.book.live.chat_actions import act
@@ -218,57 +218,10 @@ def test_a_held_call_is_compared_with_the_earlier_one_which_is_listed_until_it_i
     assert card(second).frame.tries.effects == ()
 
 
-@pytest.mark.parametrize("agent", [planned_agent, planned_pydantic_agent], ids=["Agent", "Pydantic AI"])
-def test_keeping_the_earlier_call_returns_its_result_and_that_call_still_guards_later_tries(book, agent):
-    answered(book, agent("mail x + mail a"))
-
-    for wording in "bc":
-        run = book.start(agent(f"mail x + mail {wording}"), "go", cell="ask")
-        run.pending(DEADLINE)
-        (ask,) = card(run).asks
-        assert ask.keep
-        assert "--pretend mail=" in ask.html
-        book.core.service.call(act, run, {"type": "keep", "subject": ask.subject})
-        assert run.wait(DEADLINE) == "sent x; sent a"
-
-    assert sorted(logged("mail")) == ["mail a", "mail x"]
-    assert "kept the result of try 1" in str(card(run))
-    assert "already called" not in str(card(run))
-    assert "<summary>May mail run?</summary>" in render_html(card(run))
-
-
-def test_the_call_to_keep_is_the_one_that_answered_the_same_message(book):
-    follow_up(answered(book, planned_agent("mail a $"), conversation=True), "more")
-
-    run = book.start(planned_agent("mail b $"), "go", cell="ask", conversation=True)
-    for message in ("go", "more"):
-        if message == "more":
-            run.follow_up(message, request_id=CELL_REQUEST + message)
-        (request,) = run.pending(DEADLINE)
-        book.core.service.call(act, run, {"type": "keep", "subject": request.subject})
-        assert run.wait(DEADLINE) == f"sent a {message}"
-
-    assert logged("mail") == ["mail a go", "mail a more"]
-
-
 def test_the_costs_tell_apart_tries_that_have_one_title(book):
     for style in ("Be brief.", "Be polite."):
         answered(book, planned_agent("read", style=style), title="Sales")
     assert [row.name for row in book.costs().by_run] == ["Sales · try 2", "Sales"]
-
-
-@pytest.mark.parametrize("earlier", ["mail a + mail b", "mail bounce", "mail timeout", "post a"])
-def test_only_the_result_of_a_single_earlier_call_of_the_tool_can_be_kept(book, earlier):
-    more = [tool(replay="unsafe", name="post")(edited_mail)]
-    answered(book, planned_agent(earlier, more=more))
-    second = book.start(planned_agent("mail c", more=more), "go", cell="ask")
-    wait_until(lambda: second.status == "waiting")
-
-    (ask,) = (ask for ask in card(second).asks if ask.kind == "approval")
-
-    assert not ask.keep
-    with pytest.raises(OperationRejected, match="no earlier result to keep"):
-        book.core.service.call(act, second, {"type": "keep", "subject": ask.subject})
 
 
 def test_a_long_held_call_does_not_list_the_earlier_one_among_its_arguments(book):
