@@ -86,7 +86,8 @@ def test_an_edited_follow_up_is_the_same_message_for_keep_and_that_of_another_ce
     def is_same_message(text, cell):
         kernel.execute(f"%followup {text}", cellId=cell)
         found = kernel.value("book.get(book.last_run).pending(600)[0].earlier.is_same_message")
-        kernel.execute("held = book.get(book.last_run)\nheld.deny(held.pending()[0].subject)\nheld.wait()")
+        kernel.execute("held = book.get(book.last_run)")
+        assert not kernel.execute("held.approve(held.pending()[0].subject, value='ok')\nheld.wait()").errors
         return found == "True"
 
     kernel.execute("clerk = clerk_with('Keeps.')")
