@@ -232,15 +232,21 @@ def test_only_a_result_of_the_same_tool_that_still_guards_can_be_kept(book, earl
         keep(run, request)
 
 
-def test_a_denied_step_stays_denied_although_a_keep_has_removed_the_reason_for_its_approval(book):
+def test_a_replayed_step_does_not_run_unasked_although_a_keep_has_removed_the_reason_for_its_approval(book, new_book):
     more = [tool(read_only=True, name="post")(mail_in_step)]
     start(book, planned_agent("mail a", more=more)).wait(DEADLINE)
-    run = start(book, planned_agent("post x + helper go", helper=planned_agent("mail b"), more=more))
+    clerk = planned_agent("post x + helper go", helper=planned_agent("mail b"), more=more)
+    run = start(book, clerk)
     of_step, of_mail = sorted(approvals(run, 2), key=lambda request: request.earlier is not None)
 
     keep(run, of_mail)
     wait_until(lambda: any(call.kept_source for call in run.calls()))
+    wait_until(lambda: run.status == "waiting")
+    book.close()
+    run = start(new_book(), clerk)
     run.deny(of_step.subject)
+    for asked_again in run.pending(DEADLINE):
+        run.deny(asked_again.subject)
 
     assert "denied" in run.wait(DEADLINE)
     assert logged("mail") == ["mail a"]
