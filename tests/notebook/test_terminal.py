@@ -126,7 +126,7 @@ def test_ctrl_c_ends_the_wait_and_gives_the_keyboard_back(terminal, wait):
     terminal.execute(f"cell_waiting._PAUSE_SECONDS = cell_waiting._ENDING_SECONDS = {DEADLINE}")
     terminal.execute(f"%%turn billing --run {run}\nRefund.\n\n")
     terminal.type(wait.replace("RUN", run))
-    terminal.read_until(r"or n REASON\] ")
+    terminal.read_until(r"pretend RESULT\] ")
     terminal.process.sendintr()
     shown = terminal.rest()
     if run == "magic":

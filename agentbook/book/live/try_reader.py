@@ -218,6 +218,9 @@ def _remark(call: Call, reuse: TryReuse) -> str:
     changes = reuse.changed_arguments.get(call.source or "")
     if changes:
         remarks.append(f"It ran with arguments that you edited: {visible(', '.join(argument_lines(changes)), 400)}.")
+    kept = reuse.kept.get(call.source or "")
+    if kept is not None:
+        remarks.append(f"It has not run: you kept the result of {words.maker(kept, call.run)}.")
     if call.source in reuse.edited_effects:
         remarks.append(words.edited_effect(call.name))
     if call.kept:

@@ -412,7 +412,7 @@ def test_a_loop_over_a_set_is_told_to_sort_before_it_is_offered_renamed(book, tm
     message = python("2", script, name, "list", "")
     (card,) = book.get("r").chat.asks
     pending = run_agentbook("pending", env=environment(book.settings)).stdout
-    for text in (message, pending, f"{card.detail} {card.choices}"):
+    for text in (message, pending, f"{card.detail} {card.buttons}"):
         advice, offer, _ = text.partition("renamed")
         assert offer
         assert re.search(r"set's order .* sorted\(", advice), text

@@ -86,7 +86,7 @@ def test_a_later_reply_needs_an_approval_that_shows_the_unknown_call(book):
     assert "agentbook resolve r 1.1" in asked.command
     assert [(ask.kind, ask.subject) for ask in run._beside()[1]] == [
         ("approval", asked.subject),
-        ("halt", "r.agent.0.1"),
+        ("unknown", "r.agent.0.1"),
     ]
     assert bank.refunds == [1]
     run.approve(asked.subject)
