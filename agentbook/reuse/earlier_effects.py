@@ -1,4 +1,4 @@
-"""The decision about a new effect of edited code, whose earlier versions have had effects too.
+"""What an effect is, and the decision about a new one if earlier versions of the code have had effects too.
 
 A `journaled` block (`adapters/any_library/matching.py`) and a try (`reuse/tries.py`) keep their earlier calls
 in different places, and both decide here. An earlier effect is *unmatched* until the present code has made an equal
@@ -11,6 +11,25 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
+
+from agentbook.durable.journal.records import Replay
+
+
+def is_effect(replay: Replay, *, read_only: bool, takes_key: bool) -> bool:
+    """Return whether a call is an effect, which edited code neither repeats nor replaces without an approval.
+
+    A safe call that sends its idempotency key is safe only under that key, and a changed call has another one.
+
+    Args:
+        takes_key: True if the tool can obtain its key. A tool of an `Agent` needs the parameter ``call`` for that.
+            Every tool of another library can, and so can any client object that it uses.
+    """
+    return replay == "unsafe" or (takes_key and not read_only)
+
+
+def how_to_declare_read(tool: str) -> str:
+    """Return the hint for the approval of another library's safe tool."""
+    return f"If {tool} only reads, declare it read-only."
 
 
 class NewEffect(NamedTuple):

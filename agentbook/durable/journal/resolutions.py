@@ -177,6 +177,8 @@ def named_in(fold: Fold, ruling: StepRuling) -> StepRuling:
         if refused is not None and refused.attempted == ruling.name and refused.after:
             return ruling.model_copy(update={"after": refused.after})
         return ruling
+    if ruling.ruling == "removed" and ruling.name in fold.facts.keyed_starts:  # it may have no other record
+        return ruling.model_copy(update={"was": ruling.name})
     target = ruling.was or ruling.name
     same = [name for name, step in fold.facts.steps.items() if target in (name, step.asked)]
     if not same:
