@@ -1,13 +1,14 @@
 """Every option of a call, on every route: the option applies, or `ConfigError` says that it cannot.
 
 A *route* starts a run that calls ``pay(order=…)`` once with the given options. A *check* passes one option to a route,
-and asserts its effect. `APPLIES` is the table.
+and asserts its effect. `APPLIES` is the table. `EDITED` has the routes on which a safe tool is an effect after an edit.
 """
 
 import asyncio
 import copy
 import itertools
 import os
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import cached_property, partial
 
@@ -19,12 +20,17 @@ from mcp.types import ToolAnnotations
 from pydantic_ai.models.function import FunctionModel
 from support.deadlines import DEADLINE, NEVER
 from support.gateways import serving
+from support.library_loops import Setup, openai_loop
+from support.library_shop import calls
+from support.planned_agents import planned_agent, planned_pydantic_agent
 from support.processes import wait_until
+from support.providers.script import Answer
 
 import agentbook
 from agentbook import (
     Agent,
     ConfigError,
+    Durable,
     Failure,
     FunctionAgent,
     PydanticAgent,
@@ -36,6 +42,7 @@ from agentbook import (
     ToolError,
     handler,
     happened,
+    journaled,
     journaled_tools,
     mcp_tools,
     python_tool,
@@ -573,3 +580,109 @@ def test_the_python_tool_counts_as_cached(shop, intercept, host):
         run = bank.book.start(FunctionAgent(lambda _: journaled_python("2 + 2"), name=bank.name()), "Add.")
     run.wait()
     assert {call.cache for call in asked} == {True}
+
+
+# A safe tool that sends its idempotency key. A route runs one version of a cell, whose model asks for one charge.
+
+
+class Cards:
+    """A client object that reads the key itself. Its service ignores a second request with the same key."""
+
+    def __init__(self, book, provider):
+        self.book = book
+        self.provider = provider
+        self.by_key = {}
+        self.requests = 0
+
+    def charge(self, amount, key=None):
+        self.requests += 1
+        return self.by_key.setdefault(key or journaled.key() or Durable.key(), amount)
+
+    def function(self):
+        def charge(text: str) -> str:
+            """Charge an amount."""
+            return self.charge(text)
+
+        return charge
+
+    def start(self, agent):
+        self.book.start(agent, "Charge.", cell="order").wait(DEADLINE)
+
+    def loop(self, tools, amount, style):
+        self.provider.say(calls(("charge", {"text": amount})), Answer("Done."))
+        setup = Setup(tools, self.provider.url, instructions=style)
+        return lambda message: openai_loop(message, setup)
+
+
+def charging_agent(cards, amount, style):
+    @tool(replay="safe")
+    def charge(text: str, call: ToolCall) -> str:
+        """Charge an amount."""
+        return cards.charge(text, call.key)
+
+    return planned_agent(f"charge {amount}", style=style, more=[charge])
+
+
+def edited_agent(cards, amount, style):
+    cards.start(charging_agent(cards, amount, style))
+
+
+def edited_sub_agent(cards, amount, style):
+    cards.start(planned_agent("helper go", helper=charging_agent(cards, amount, style)))
+
+
+def edited_with_metadata(cards, amount, style):
+    charge = pydantic_ai.Tool(cards.function(), metadata={"agentbook": {"replay": "safe"}})
+    cards.start(planned_pydantic_agent(f"charge {amount}", style=style, more=[charge]))
+
+
+def edited_pydantic_ai_with_tool(cards, amount, style):
+    charge = tool(replay="safe")(cards.function())
+    cards.start(planned_pydantic_agent(f"charge {amount}", style=style, more=[charge]))
+
+
+def edited_loop(cards, amount, style):
+    tools = journaled_tools([cards.function()], safe=["charge"])
+    cards.start(FunctionAgent(cards.loop(tools, amount, style), name="clerk", version=style))
+
+
+def edited_loop_with_tool(cards, amount, style):
+    tools = journaled_tools([tool(replay="safe")(cards.function())])
+    cards.start(FunctionAgent(cards.loop(tools, amount, style), name="clerk", version=style))
+
+
+def edited_block(cards, amount, style):
+    loop = cards.loop(journaled_tools([cards.function()], safe=["charge"]), amount, style)
+    with journaled("order", book=cards.book):
+        loop("Charge.")
+
+
+EDITED = [
+    edited_agent,
+    edited_sub_agent,
+    edited_with_metadata,
+    edited_pydantic_ai_with_tool,
+    edited_loop,
+    edited_loop_with_tool,
+    edited_block,
+]
+
+
+@pytest.mark.rule("a-cell-follows-your-edits")
+@pytest.mark.filterwarnings("ignore::agentbook.AgentbookWarning")
+@pytest.mark.parametrize("route", EDITED)
+def test_a_safe_tool_that_sends_its_key_is_not_paid_again_and_asks_before_another_amount(book, provider, route):
+    cards = Cards(book, provider)
+    route(cards, "60", "brief")
+    route(cards, "60", "polite")
+    assert cards.requests == 1
+
+    with ThreadPoolExecutor() as pool:
+        halved = pool.submit(route, cards, "30", "frugal")
+        wait_until(lambda: halved.done() or book.pending())
+        paid_unasked = list(cards.by_key.values())
+        for item in book.pending():
+            book.get(item.run).approve(item.subject)
+        halved.result()
+
+    assert (paid_unasked, list(cards.by_key.values())) == (["60"], ["60", "30"])
