@@ -60,7 +60,7 @@ class Shop:
         return [lookup, mail, refund]
 
     def setup(self, loop="openai", policy=(), **options):
-        tools = journaled_tools(map(LOOPS[loop].as_tool, self.functions()), safe=["lookup"], **dict(policy))
+        tools = journaled_tools(map(LOOPS[loop].as_tool, self.functions()), read_only=["lookup"], **dict(policy))
         return Setup(tools, self.provider.url, **{"concurrency": 1, **options})
 
     @contextmanager

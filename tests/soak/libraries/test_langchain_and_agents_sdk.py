@@ -95,7 +95,7 @@ def test_the_agents_sdks_own_approval_resumes_from_its_saved_state_any_number_of
         async with Setup([], shop.provider.url).client(openai.AsyncOpenAI) as client:
             lookup, mail, refund = map(agents.function_tool, shop.functions())
             refund.needs_approval, config = True, agents.RunConfig(tracing_disabled=True)
-            tools = journaled_tools([lookup, mail, refund], safe=["lookup"])
+            tools = journaled_tools([lookup, mail, refund], read_only=["lookup"])
             agent = agents.Agent("clerk", model=agents.OpenAIResponsesModel("gpt-5", client), tools=tools)
             async with journaled("r"):
                 saved = (await agents.Runner.run(agent, "Refund me.", run_config=config)).to_state().to_json()
