@@ -14,6 +14,7 @@ from support.deadlines import DEADLINE
 from support.processes import wait_until
 
 from agentbook import workflow
+from agentbook.base import codec
 from agentbook.base.clock import SettableClock
 from agentbook.base.errors import ConfigError, Fenced, OperationRejected, QuestionPending, ResumeHalt, Sleeping
 from agentbook.durable.calls.named.step_functions import Task
@@ -302,6 +303,34 @@ async def test_a_question_takes_a_type_a_schema_or_anything(runs, schema, given,
     assert await run.ask("q", "?", schema) == value
     (question,) = [record for record in await runs.step.records() if isinstance(record, Question)]
     assert isinstance(question.schema_, dict)
+
+
+WITH_REFERENCES = {
+    "$defs": {"number": {"type": "integer"}, "text": {"type": "string"}},
+    "oneOf": [{"$ref": "#/$defs/number"}, {"$ref": "#/$defs/text"}],
+}
+
+
+def test_an_answer_is_checked_against_the_references_of_a_schema(book):
+    @workflow()
+    async def asks(run, _):
+        return await run.ask("q", "?", WITH_REFERENCES)
+
+    run = book.start(asks)
+    assert run.pending(DEADLINE)[0].schema == WITH_REFERENCES
+    with pytest.raises(OperationRejected):
+        run.answer("q", [])
+    run.answer("q", 5)
+    assert run.wait() == 5
+
+
+async def test_a_question_whose_references_were_stored_escaped_is_replayed(runs):
+    earlier = await runs.holder("pauses", answers=Box(q=SubmittedAnswer(5)).look)
+    await earlier.ask("q", "?", codec.encode(WITH_REFERENCES))
+
+    run = await runs.holder("pauses")
+
+    assert await run.ask("q", "?", WITH_REFERENCES) == 5
 
 
 @pytest.mark.parametrize("schema", [7, "text", object()])
