@@ -194,6 +194,7 @@ class ForkInterceptor(Copier):
     def __init__(self, fork: Fork, original: Original, writer: Writer, progress: Progress) -> None:
         super().__init__(original, writer, fork.pretend)
         self._fork = fork
+        self._writer = writer
         self._progress = progress
         self._permitted: set[str] = set()
         self._has_noted_edit = False
@@ -214,9 +215,14 @@ class ForkInterceptor(Copier):
         if stopped is not None or call.kind in WAITS:
             return stopped
         pretended = self.pretended(call)
+        if pretended is not None:
+            self._progress.invented.note(self._writer.place, [call.name])
         if pretended is not None or call.kind == "agent":  # the calls of a sub-agent pass its own interceptor
             return pretended
         is_read = call.read_only or (call.kind == "model" and call.replay == "safe")
+        invented = None if is_read else self._question_about_invented(call)
+        if invented is not None:
+            return AskApproval(f"{FOR_REAL} {invented.reason}")
         if call.approved or call.name in self._fork.live or call.within in self._permitted:
             self._permitted.add(call.key)
             self._progress.has_new_effect |= not is_read
@@ -224,6 +230,15 @@ class ForkInterceptor(Copier):
         if isinstance(call, NewStep) and call.role is not None and call.role.kind == "internal":
             return AskApproval(f"{FOR_REAL} {_UNKNOWN_OPERATION.format(name=call.name)}")
         return None if is_read else AskApproval(FOR_REAL)
+
+    def _question_about_invented(self, call: NewCall) -> AskApproval | None:
+        """Hold an effect after a pretended call. A run without an original is unattended, so there `live` decides."""
+        if call.approved or self._fork.of is None:
+            return None
+        invented = self._progress.invented
+        if call.within not in self._permitted:
+            return invented.question(self._writer.place, call)
+        return invented.question_inside(self._writer.place) if call.replay == "unsafe" else None
 
     def _note_reply_by_place(self) -> None:
         if not self._has_noted_edit:

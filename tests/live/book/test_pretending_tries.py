@@ -57,8 +57,8 @@ def with_delegate(inner, *plan, **options):
 @pytest.mark.rule("a-pretended-tool-does-not-run")
 def test_a_tool_is_pretended_in_each_try_follow_up_and_update_until_a_start_without_it_is_approved(book, agent):
     options = {"pretend": AS_IF, "conversation": True}
-    first = start(book, agent("mail a", "post x", once="mail:{text}", more=[post]), **options)
-    assert settled(first) == "as if; delivered x"
+    first = start(book, agent("post x", "mail a", once="mail:{text}", more=[post]), **options)
+    assert settled(first) == "delivered x; as if"
     assert first.calls().find("mail").source == "pretend"
     edited = agent("post x", "mail b", once="mail:{text}", more=[post])
     second = start(book, edited, **options)
@@ -67,7 +67,7 @@ def test_a_tool_is_pretended_in_each_try_follow_up_and_update_until_a_start_with
     updated = book.get(Starter(book.core).start_again(second.id, wrap_foreign(edited), OPENING, reread=True))
     assert settled(updated) == "delivered x; as if"
     updated.follow_up("more")
-    assert updated.wait(DEADLINE) == "delivered x; as if"
+    assert approved(updated) == "delivered x; as if"
     assert logged("mail") == ["mail x", "mail x"]
 
     start(book, agent(), conversation=True).wait(DEADLINE)
@@ -75,6 +75,57 @@ def test_a_tool_is_pretended_in_each_try_follow_up_and_update_until_a_start_with
 
     assert "An earlier try pretended mail" in settled(real)
     assert approved(real) == "delivered x; delivered x; sent b"
+
+
+INVENTED = "This run has pretended mail. A pretended result is invented"
+
+
+@pytest.mark.rule("an-effect-after-a-pretended-call-asks")
+def test_an_effect_after_a_pretended_call_asks_unless_it_is_reused(book, agent):
+    first = start(book, agent("mail a", "read", "post x", more=[post]), pretend=AS_IF)
+    assert (INVENTED in settled(first), logged("mail")) == (True, [])
+    assert approved(first) == "as if; saw nothing; delivered x"
+
+    second = start(book, agent("mail a", "mail b", "post x", more=[post]), pretend=AS_IF)
+
+    assert (settled(second), logged("mail")) == ("as if; as if; delivered x", ["mail x"])
+
+
+def test_a_pretended_call_of_a_sub_agent_makes_a_later_message_ask_in_another_process(new_book):
+    clerk = planned_agent("$ a", helper=planned_agent("mail $"), more=[post])
+    options = {"cell": "ask", "pretend": AS_IF, "conversation": True}
+    with new_book() as earlier:
+        assert settled(earlier.start(clerk, "helper", **options)) == "as if"
+    run = new_book().start(clerk, "helper", **options)
+
+    run.follow_up("post")
+
+    assert INVENTED in settled(run)
+
+
+def test_an_agent_does_not_ask_about_a_call_of_the_same_reply(book):
+    assert settled(start(book, planned_agent("mail a + post x", more=[post]), pretend=AS_IF)) == "as if; delivered x"
+
+
+def test_a_step_after_a_pretended_step_of_the_same_tool_asks(book):
+    async def escalate(text: str, call: ToolCall) -> str:
+        ticket = await call.step("mail", planned_agents.mail, text)
+        return await call.step("post", post, ticket)
+
+    run = start(book, planned_agent("escalate a", more=[tool(replay="safe")(escalate)]), pretend=AS_IF)
+
+    assert INVENTED in settled(run)
+    assert approved(run) == "delivered as if"
+
+
+def test_a_live_call_of_a_fork_asks_after_a_pretended_one(book, agent):
+    original = start(book, agent())
+    settled(original)
+
+    fork = original.fork(code=agent("mail a", "post x", more=[post]), at=0, pretend=AS_IF, live=["post"])
+
+    assert INVENTED in settled(fork)
+    assert approved(fork) == "as if; delivered x"
 
 
 def test_a_tool_runs_as_usual_once_a_real_call_was_approved(book):
