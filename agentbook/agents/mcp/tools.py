@@ -17,6 +17,7 @@ from agentbook.agents.authoring import Tool
 from agentbook.agents.authoring.tools import Signature
 from agentbook.base import codec
 from agentbook.base.codec.schemas import validation_error
+from agentbook.base.codec.unlisted_fields import UnlistedField, unlisted_fields
 from agentbook.base.errors import ConfigError, InvalidInput, MissingExtra, NotStarted, OutcomeUnknown, ToolError
 from agentbook.base.ids import listed_names
 from agentbook.durable.calls.call_policy import TOOL, CallPolicy, refusing_other_options
@@ -55,6 +56,9 @@ class _SchemaSignature(Signature):
         if fault:
             raise InvalidInput(f"Invalid arguments for {self._name}: {fault}")
         return cast("dict[str, object]", copy.deepcopy(value))
+
+    def ignored_fields(self, value: JsonValue) -> list[UnlistedField]:
+        return unlisted_fields(value, self.schema)
 
     def typed(self, value: JsonValue) -> dict[str, object]:
         return typed_by_schema(self.schema, self.validate(value))

@@ -1,6 +1,6 @@
 """The JSON Schemas of questions and tools: validation, comparison and description.
 
-`jsonschema_rs` is imported lazily, because only runs that ask questions need it.
+`jsonschema_rs` is imported lazily, because many runs do not need it.
 """
 
 from __future__ import annotations
@@ -48,6 +48,19 @@ def validation_error(value: object, schema: JsonValue) -> str:
     where = ".".join(str(part) for part in found.instance_path)
     message = f"{where}: {found.message}" if where else found.message
     return message[:_MAX_MESSAGE_CHARS]
+
+
+def matches_part(value: JsonValue, part: JsonValue, root: dict[str, JsonValue]) -> bool:
+    """Return whether a value matches a part of the schema `root`, to which its references point. True if in doubt."""
+    import jsonschema_rs
+
+    whole = {**root, "x-part": part}
+    try:
+        registry = jsonschema_rs.Registry([("urn:root", whole)], retriever=_refuse)
+        check = jsonschema_rs.validator_for({"$ref": "urn:root#/x-part"}, registry=registry, retriever=_refuse)
+        return check.is_valid(escape_surrogates(value))
+    except (ValueError, jsonschema_rs.ReferencingError):
+        return True
 
 
 FOR_STAFF: dict[str, JsonValue] = {"x-audience": "staff"}

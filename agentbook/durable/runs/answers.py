@@ -14,6 +14,7 @@ from pydantic import JsonValue
 
 from agentbook.base import codec
 from agentbook.base.codec import schemas
+from agentbook.base.codec.unlisted_fields import describe_unlisted, unlisted_fields
 from agentbook.base.errors import NotFound, OperationRejected, RunEnded, UsageError
 from agentbook.base.ids import check_any_run_id, root_of, run_of, step_key, subject_of
 from agentbook.base.notices import how_to_answer
@@ -280,12 +281,9 @@ def _amendment_error(asked: Question, amendment: Amendment, redactor: Redactor) 
             "its arguments cannot be changed, because the code that runs or compensates it has its own copy of them. "
             "Approve it as it is, supply its result with value=…, or deny it with a reason."
         )
-    names = cast("dict[str, JsonValue]", schema.get("properties", {}))
-    if not schema.get("additionalProperties"):
-        unknown = changes.keys() - names.keys()
-        if unknown:
-            expected = ", ".join(names)
-            return f"{min(unknown)!r:.80} is not an argument that can be changed. Expected any of: {expected}."
+    unlisted = unlisted_fields(changes, schema)
+    if unlisted:
+        return f"cannot change {describe_unlisted(unlisted)}."
     if redactor.value(changes) != changes:
         return "an argument contains a secret, which cannot be stored. Let the tool read the secret itself."
     fault = schemas.validation_error(changes, {**schema, "required": []})

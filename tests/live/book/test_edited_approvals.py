@@ -8,8 +8,10 @@ from datetime import date
 
 import pydantic_ai
 import pytest
+from pydantic import BaseModel
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.toolsets import DynamicToolset, FunctionToolset
 from support.deadlines import DEADLINE
 from support.processes import wait_until
 
@@ -96,6 +98,60 @@ def test_the_model_reads_the_changed_arguments_and_so_does_that_of_a_fork(book, 
     assert NOTE not in repr(run.calls().find("refund").output)
     *_, last_request = (call for call in run.calls() if call.kind == "model")
     assert NOTE in run.fork(at=last_request.position).wait()
+
+
+class Refund(BaseModel):
+    cents: int = 900
+
+
+def correcting_agent(refund, *calls):
+    model = ScriptedModel([*(ToolCall("refund", arguments) for arguments in calls), "done"])
+    return Agent("billing", model=model, tools=[tool(replay="unsafe", approve=True)(refund)])
+
+
+def correcting_pydantic_agent(refund, *calls):
+    def model(messages, _):
+        parts = [*(ToolCallPart("refund", arguments) for arguments in calls), TextPart("done")]
+        return ModelResponse([parts[len(messages) // 2]])
+
+    toolset = FunctionToolset([pydantic_ai.Tool(refund, requires_approval=True)])
+    return pydantic_ai.Agent(FunctionModel(model), name="billing", toolsets=[DynamicToolset(lambda _: toolset, id="x")])
+
+
+@pytest.mark.rule("an-approval-shows-what-the-tool-gets")
+@pytest.mark.parametrize("step", [False, True])
+@pytest.mark.parametrize("agent", [correcting_agent, correcting_pydantic_agent])
+def test_neither_a_model_nor_a_reviewer_can_pass_a_field_that_the_tool_would_ignore(book, agent, step):
+    paid = []
+
+    def refund(request: Refund, note: str = "") -> str:
+        paid.append(request.cents)
+        return "refunded"
+
+    run = book.start(agent(refund, {"request": {"amount": 500}}, {"request": {"cents": 500}}), "go", step=step)
+
+    assert held(run).input == {"request": {"cents": 500}}
+    with pytest.raises(OperationRejected, match=r"request\.amount: unknown field \(valid fields: cents\)"):
+        run.approve(held(run).subject, arguments={"request": {"amount": 400}})
+    run.approve(held(run).subject)
+    assert (run.wait(), paid) == ("done", [500])
+
+
+def test_a_call_that_has_started_with_a_field_which_is_now_refused_continues(new_book):
+    def clerk(annotation):
+        async def refund(request, call: ToolCall) -> str:
+            return await call.ask("Why?", str)
+
+        refund.__annotations__["request"] = annotation
+        model = ScriptedModel([ToolCall("refund", {"request": {"amount": 5}}), lambda it: it.messages[-1].output])
+        return Agent("billing", model=model, tools=[tool(replay="safe")(refund)])
+
+    with new_book() as earlier:
+        held(earlier.start(clerk(dict), "go", run_id="refund"))
+    run = new_book().start(clerk(Refund), "go", run_id="refund")
+    run.answer(held(run).subject, "broken")
+
+    assert run.wait() == "broken"
 
 
 def test_a_saga_compensates_the_approved_arguments_and_no_supplied_result(book):

@@ -84,6 +84,12 @@ def test_an_error_that_names_a_timeout_or_masks_its_cause_leaves_the_outcome_unk
     assert (told.interrupted is not None) == (card != "none")
 
 
+def test_a_field_that_the_server_would_ignore_is_refused_before_the_approval(shop, tools):
+    charge = tools["charge"].with_options(approve=True)
+    [told] = called(shop, "unlisted", [charge], ToolCall("charge", {"card": "a", "cents": 5}))
+    assert "cents: unknown field (valid fields: card)" in told.error.message
+
+
 def test_error_keeps_its_data(shop, tools):
     told = called(shop, "why", [tools["charge"]], *(ToolCall("charge", {"card": card}) for card in ("empty", "locked")))
     assert [each.error.message for each in told] == ['Declined.\n{"left":3}', 'Locked.\n{"until":"May"}']

@@ -1,5 +1,6 @@
 import asyncio
 import contextvars
+import re
 import threading
 from dataclasses import dataclass
 from datetime import date
@@ -7,7 +8,8 @@ from functools import partial
 from typing import Annotated
 
 import pytest
-from pydantic import BaseModel, Field
+from pydantic import AliasChoices, AliasPath, BaseModel, Field, model_validator
+from typing_extensions import TypedDict
 
 from agentbook.agents.authoring import Tool, tool
 from agentbook.base.errors import ConfigError, Fenced, OutcomeUnknown
@@ -119,6 +121,75 @@ def test_arguments_arrive_with_their_types():
 def test_a_wrong_input_is_refused_by_field(given, text):
     with pytest.raises(ValueError, match=text):
         charge.validate(given)
+
+
+class Refund(BaseModel):
+    cents: int = 0
+
+
+class Voucher(BaseModel):
+    code: str
+
+
+@dataclass
+class Line:
+    cents: int = 0
+
+
+class Row(TypedDict, total=False):
+    cents: int
+
+
+class Open(BaseModel, extra="allow"):
+    refund: Refund | None = None
+
+
+class Aliased(BaseModel, populate_by_name=True):
+    cents: int = Field(validation_alias=AliasChoices("Cents", "ct", AliasPath("sums", 0)))
+
+
+class Renaming(BaseModel):
+    cents: int = 0
+
+    @model_validator(mode="before")
+    @classmethod
+    def from_euros(cls, data):
+        if "euros" in data:
+            data["cents"] = data.pop("euros") * 100
+        return data
+
+
+@pytest.mark.parametrize(
+    ("annotation", "given", "path"),
+    [
+        (Refund, {"amount": 5}, "x.amount"),
+        (list[Line], [{}, {"amount": 5}], "x[1].amount"),
+        (dict[str, Row | None], {"a": None, "b": {"amount": 5}}, "x.b.amount"),
+        (tuple[int, Refund], [1, {"amount": 5}], "x[1].amount"),
+        (Refund | Voucher, {"code": "a"}, None),
+        (Refund | Voucher, {"code": 5}, "x.code"),
+        (Refund | Voucher, {"cents": 5, "code": "a"}, "x.code"),
+        (dict, {"amount": {"a": 5}}, None),
+        (Open, {"amount": 5}, None),
+        (Open, {"note": "", "refund": {"amount": 5}}, "x.refund.amount"),
+        (Aliased | None, {"cents": 5}, None),
+        (Aliased | None, {"cents": 5, "amount": 5}, "x.amount"),
+        (Aliased, {"sums": [5]}, None),
+        (Aliased, {"Cents": 5, "ct": 6}, "x.ct"),
+        (Renaming, {"euros": 5}, None),
+        (Renaming, {"amount": 5}, "x.amount"),
+    ],
+)
+def test_a_field_is_refused_only_if_the_tool_would_not_get_it(annotation, given, path):
+    def pay(x: annotation) -> str:
+        return "paid"
+
+    declared = Tool(pay, replay="unsafe")
+    if path is None:
+        assert run(declared, {"x": given}) == "paid"
+    else:
+        with pytest.raises(ValueError, match=rf"pay: {re.escape(path)}: unknown field \(valid fields: \w+\)$"):
+            run(declared, {"x": given})
 
 
 def test_a_wrong_input_inside_an_argument_is_refused_by_its_path():

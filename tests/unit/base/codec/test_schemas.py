@@ -5,6 +5,7 @@ from datetime import date
 import pytest
 
 from agentbook.base.codec.schemas import described, schema_error, validation_error
+from agentbook.base.codec.unlisted_fields import dotted, unlisted_fields
 
 
 @pytest.mark.parametrize(
@@ -49,3 +50,31 @@ def test_simple_schema_is_described_by_its_type():
         "string",
         "{'enum': [1]}",
     ]
+
+
+A = {"properties": {"a": {}}}
+B = {"properties": {"b": {}}}
+
+
+@pytest.mark.parametrize(
+    ("schema", "value", "paths"),
+    [
+        ({"type": "object", "properties": {}}, {"z": 1}, []),
+        (A | {"additionalProperties": {}}, {"z": 1}, []),
+        (A | {"unevaluatedProperties": B}, {"z": {"a": 1}}, ["z.a"]),
+        (A | {"required": ["b"]}, {"b": 1, "z": 1}, ["z"]),
+        ({"patternProperties": {"^x-": A}}, {"x-1": {"b": 1}, "z": 1}, ["x-1.b", "z"]),
+        ({"allOf": [{"properties": {"x": A}}, {"properties": {"x": B}}]}, {"x": {"a": 1, "b": 1, "z": 1}}, ["x.z"]),
+        (A | {"oneOf": [B | {"required": ["b"]}, {"required": ["c"]}]}, {"a": 1, "b": 1, "z": 1}, ["z"]),
+        (A | {"if": {"required": ["a"]}, "then": B}, {"a": 1, "b": 1}, []),
+        (A | {"if": {"required": ["a"]}, "then": B}, {"b": 1}, ["b"]),
+        (A | {"dependentSchemas": {"a": B}}, {"a": 1, "b": 1}, []),
+        ({"items": [A], "additionalItems": B}, [{"a": 1}, {"a": 1}], ["[1].a"]),
+        ({"properties": {"next": {"$ref": "#"}}, "$ref": "#"}, {"next": {"next": {"z": 1}}}, ["next.next.z"]),
+        ({"$ref": "#/definitions/a~1b", "definitions": {"a/b": A}}, {"z": 1}, ["z"]),
+        (A | {"$ref": "http://127.0.0.1:1/schema.json"}, {"z": 1}, []),
+        ({"properties": 5}, {"z": 1}, []),
+    ],
+)
+def test_a_field_is_unlisted_unless_a_part_of_the_schema_lists_or_allows_it(schema, value, paths):
+    assert [dotted(field.path) for field in unlisted_fields(value, schema)] == paths
