@@ -199,7 +199,8 @@ class HookRunner:
     async def _deliver(self, run: RunSnapshot, seq: int) -> bool:
         """Call the hook with each pending item that it has not accepted yet. Return whether it has accepted all."""
         connection = self._connection
-        pending = {await self._id_of(run, item): item for item in await pending_in(connection, run)}
+        items = [item for item in await pending_in(connection, run) if not item.repeats_original]
+        pending = {await self._id_of(run, item): item for item in items}
         if not pending:
             return True
         current = await storage.load(connection, run.run)

@@ -105,6 +105,7 @@ if TYPE_CHECKING:
         "not_stoppable",
         "halt_in_flight",
         "halt_too_young",
+        "has_returned",
         "already_resolved",
         "shared_key",
     ]
@@ -239,8 +240,9 @@ class OperationRejected(AgentbookError):
             - ``answer_too_late``: the question has timed out.
             - ``not_halted``: the run or call is not halted.
             - ``not_stoppable``: the run is not a conversation whose answer can be stopped.
-            - ``halt_in_flight``: a worker is executing the run. Read the run again first.
+            - ``halt_in_flight``: a worker is executing the run, or a process is still executing the call.
             - ``halt_too_young``: the call is younger than ``min_age`` and may still be running.
+            - ``has_returned``: the call has returned, so it can only be resolved with a value.
             - ``shared_key``: the caller's token is for one run, and the call's effect key concerns another run too.
     """
 

@@ -10,11 +10,12 @@ from __future__ import annotations
 
 from typing import Literal
 
-Known = Literal["not_executed", "returned"]
+Known = Literal["not_executed", "key_changed", "returned"]
 """What is known about a call that must be resolved.
 
-``not_executed``: it has the effect key of another call, whose outcome is unknown. ``returned``: its effect has
-happened, but its result could not be stored.
+``not_executed``: it has the effect key of another call, whose outcome is unknown. ``key_changed``: likewise, but that
+key has been settled since, so the call can only ask for it again. ``returned``: its effect has happened, but its result
+is not stored.
 """
 
 EXPIRED_DEADLINE = (
@@ -108,7 +109,7 @@ def describe_unknown(name: str, cause: str, known: Known | None) -> str:
 def how_to_resolve(run: str, subject: str, key: str, known: Known | None) -> str:
     """Say in at most three lines how to record the outcome of a call. The last line has room for another sentence."""
     command = f"{handle_code(run)}.resolve({subject!r}, value=…)"
-    otherwise = "If not, pass did_not_happen=True instead, which executes it."
+    otherwise = "If not, and it has ended, pass did_not_happen=True instead, which executes it."
     if known == "returned":
         return f"Supply a result: {command}."
     if known == "not_executed":

@@ -33,6 +33,8 @@ from agentbook.book.runtime.cell_runs import Cells
 from agentbook.book.runtime.core import Core
 from agentbook.book.runtime.loop_thread import LoopThread, process_kind
 from agentbook.book.waiting import breakpoints
+from agentbook.durable.calls import executions
+from agentbook.durable.calls.positional.claiming import process_of
 from agentbook.durable.calls.replay.code_tasks import UserLoop
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.state_store import share_cache
@@ -130,6 +132,7 @@ class Lifecycle:
             use(user_connection, waker)
 
         book_id = new_claim_id()
+        connection.owner = book_id
         name = f"{process_kind()} {os.getpid()}"
         engine = Engine(connection, settings, on_end=seal_ended)
         loops = Loops(connection, user_connection, self._user.loop, book_id, redactor, EarlierRuns, engine=engine)
@@ -156,6 +159,7 @@ class Lifecycle:
         self._watches = [asyncio.create_task(watch) for watch in watches]
         # Other workers probe this subject before they execute a run that this book started.
         await connection.subscribe(connection.names.book(core.id), self._answer, wait=False)
+        await executions.answer_for(connection, process_of(core.id), core.name)
         await core.refusals.begin(connection)
         breakpoints.install()
         self._blockers = asyncio.create_task(name_blockers(core.user), name="blockers")

@@ -256,7 +256,8 @@ async def approve_call(
     responses=refusals(
         {
             403: "`shared_key`: the token is for one run, and another run shares the call's effect key.",
-            409: "`already_resolved` differently, `not_halted`, `halt_too_young` or `moved_on`.",
+            409: "`already_resolved` differently, `not_halted`, `halt_in_flight`, `halt_too_young`, "
+            "`has_returned` or `moved_on`.",
         }
     ),
 )

@@ -73,6 +73,7 @@ class OriginalCall(CallReport, BaseModel):
         state: ``open`` if it has no outcome that a fork may use. A sub-agent is open, because it is entered. A question
             that timed out is ``unknown``.
         interruption: with `is_resolved`, as in `Use`.
+        unknown_key: in a try's ledger, the key of the executed call whose unknown outcome this is.
     """
 
     model_config = ConfigDict(extra="forbid", defer_build=codec.DEFER_BUILD)
@@ -92,6 +93,7 @@ class OriginalCall(CallReport, BaseModel):
     raised: JsonValue = None
     interruption: Interruption | None = None
     is_resolved: bool = False
+    unknown_key: str | None = None
 
 
 class OriginalStop(BaseModel):

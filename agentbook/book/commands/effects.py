@@ -19,8 +19,10 @@ from agentbook.durable.journal import effect_ledger
 from agentbook.durable.journal.effect_ledger import FREE, UNDECIDED, KeyState, KeyStatus, call_key
 from agentbook.durable.journal.records import Resolution, timestamp
 from agentbook.durable.journal.resolutions import StatedOutcome, check_age
-from agentbook.durable.journal.unknown_outcomes import Start
+from agentbook.durable.journal.unknown_outcomes import Start, permitted_outcomes
 from agentbook.durable.runs import storage
+from agentbook.durable.runs.call_knowledge import Knowledge, find_by_key, knowledge_of
+from agentbook.durable.runs.copied_calls import resolve_copies, runs_with_copies
 from agentbook.durable.runs.halted_duplicates import resume_duplicates_of
 from agentbook.durable.runs.pending import list_pending
 from agentbook.jetstream.client.connection import Connection
@@ -190,12 +192,20 @@ async def _way_out(connection: Connection, state: KeyState, key: str | None) -> 
     """Return the command that settles a key which blocks other calls, and which no live call will settle."""
     word = await _word_for(connection, state, key)
     if state.status == "unknown":
-        return f"agentbook effects resolve {word} --value VALUE (or --error TEXT, or --did-not-happen)"
+        facts = await _knowledge_of_owner(connection, state)
+        may_deny = "did_not_happen" in permitted_outcomes(facts.known, is_executing=bool(facts.executing_in))
+        others = " (or --error TEXT, or --did-not-happen)" if may_deny else ""
+        return f"agentbook effects resolve {word} --value VALUE{others}"
     if state.status != "provisional":
         return None
     if await _is_rolling_back(connection, state):
         return f"agentbook effects release {word} (or let run {state.root} finish its rollback)"
     return f"agentbook cancel {state.root} (or let that run finish)"
+
+
+async def _knowledge_of_owner(connection: Connection, state: KeyState) -> Knowledge:
+    owner = state.intent and await find_by_key(connection, call_key(state.intent))
+    return await knowledge_of(connection, owner)
 
 
 async def _word_for(connection: Connection, state: KeyState, key: str | None) -> str:
@@ -242,8 +252,12 @@ async def resolve_key(
     connection = core.connection
     state = await _read_used(connection, key, "resolve")
     if state.status == "unknown":
+        facts = await _knowledge_of_owner(connection, state)
+        facts.refuse_contrary(outcome.outcome, repr(key))
         await _resolve_owner(core, state, outcome, min_age, in_journal)
         await resume_duplicates_of(connection, state.root)
+        for later in await runs_with_copies(connection, state.root):
+            await resolve_copies(connection, later)
         return
     if _repeats_resolution(core, state, outcome) or (state.status in FREE and outcome.outcome != "happened"):
         return

@@ -86,7 +86,7 @@ async def examine_runs(connection: Connection, seconds: float = 4.0) -> list[Che
 def _is_unnoticed(run: RunSnapshot, item: Waiting) -> bool:
     """Return whether an item has an unknown outcome that the status of its run does not reveal."""
     needs_resolution = item.kind == "halt" or bool(item.unknown)
-    return item.kind == "unknown" or (needs_resolution and run.status != "halted")
+    return (item.kind == "unknown" and not item.repeats_original) or (needs_resolution and run.status != "halted")
 
 
 async def _processes(connection: Connection) -> list[Check]:

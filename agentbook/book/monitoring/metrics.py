@@ -175,7 +175,7 @@ class MetricsReader:
         }
 
     async def _read_pending(self, run: _OpenRun) -> None:
-        items = await pending_in(self._connection, run.snapshot)
+        items = [item for item in await pending_in(self._connection, run.snapshot) if not item.repeats_original]
         run.since = {item.kind: item.since for item in sorted(items, key=lambda item: item.since, reverse=True)}
 
     async def _oldest_task(self) -> str | None:

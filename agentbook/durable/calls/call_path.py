@@ -40,10 +40,12 @@ from agentbook.durable.calls import effect_keys
 from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.debugging import failure_listeners
 from agentbook.durable.calls.effect_naming import Effect
+from agentbook.durable.calls.executions import Execution
 from agentbook.durable.calls.gate import Reread, Use
 from agentbook.durable.calls.holds import Hold
 from agentbook.durable.journal import trust
 from agentbook.durable.journal.fenced_writer import Before, Writer
+from agentbook.durable.journal.unknown_outcomes import Start
 
 Outcome = TypeVar("Outcome")
 
@@ -98,7 +100,8 @@ class DurableCall(ABC, Generic[Outcome]):
         if not_started is not None:
             return not_started
 
-        result = await (self.execute() if self.reread is None else self.read_again(self.reread))
+        with Execution(None if self.is_answered else self.recorded_intent()):
+            result = await (self.execute() if self.reread is None else self.read_again(self.reread))
         # The caller gets the outcome only once it is stored, so nothing can depend on a value that a replay lacks.
         return await self.record_outcome(result)
 
@@ -179,6 +182,10 @@ class DurableCall(ABC, Generic[Outcome]):
     @abstractmethod
     async def start(self) -> Outcome | None:
         """Write the intent, unless the call has one or needs none."""
+
+    @abstractmethod
+    def recorded_intent(self) -> Start | None:
+        """Return the intent of a call that has started, or None if it needs none."""
 
     @abstractmethod
     async def execute(self) -> FunctionResult:

@@ -20,7 +20,7 @@ from agentbook.durable.journal.fold import Fold, NamedStep, PastCall, tool_calls
 from agentbook.durable.journal.reader import FoldCache, read_fold, read_journal
 from agentbook.durable.journal.records import Replay, ToolIntent
 from agentbook.durable.journal.replay_by_position import was_requested
-from agentbook.durable.journal.unknown_outcomes import Call, Halted, start_of, started_calls, unpaused_halt
+from agentbook.durable.journal.unknown_outcomes import LATE_RESULT, Call, Halted, start_of, started_calls, unpaused_halt
 from agentbook.jetstream.client.connection import Connection
 
 UNSEEN = "/unseen"
@@ -126,8 +126,18 @@ async def earlier_calls(connection: Connection, root: Fold, live: Mapping[str, F
     await visit(root, None)
     # The approved call may not have been the repetition, so keep guarding until the run has given a final answer.
     settled = {key for key, seq in approved if seq < root.answered}
-    remaining = [item for item in found if item.status == "unknown" or item.key not in settled]
+    remaining = [_unseen_if_late(item, root) for item in found if item.status == "unknown" or item.key not in settled]
     return sorted(remaining, key=lambda item: start_of(item.call).seq)
+
+
+def _unseen_if_late(item: EarlierCall, root: Fold) -> EarlierCall:
+    """Keep guarding a call against reworded repetitions if a late result has resolved it, which no user has checked."""
+    resolution = item.call.resolution
+    if item.status != "resolved" or resolution is None or resolution.by != LATE_RESULT:
+        return item
+    # No approval could ever lift the guard of a tool that refuses, so the next final answer does.
+    is_lifted = item.intent is not None and item.intent.on_unknown == "refuse" and resolution.seq < root.answered
+    return item if is_lifted else item._replace(status="unseen")
 
 
 def _calls_in(fold: Fold, unmatched: Iterable[PastCall], *, is_live: bool, is_replaced: bool) -> Iterator[EarlierCall]:

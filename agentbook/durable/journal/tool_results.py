@@ -154,7 +154,8 @@ async def append_result(writer: Writer, result: ToolResult | RecordDraft[ToolRes
         fields: dict[str, object] = {"position": result.position, "intent": result.intent, "ms": result.ms}
         if result.interrupted is not None:
             fields["interrupted"] = Interruption(
-                cause=f"{result.interrupted.cause}; its partial output is lost: {error}"
+                cause=f"{result.interrupted.cause}; its partial output is lost: {error}",
+                returned=result.interrupted.returned,
             )
         else:
             fields["error"] = error_info(error)

@@ -28,6 +28,9 @@ Call = PastCall | NamedStep
 Start = ToolIntent | StepAttempt
 Outcome = Literal["happened", "did_not_happen", "failed"]
 
+LATE_RESULT = "late result"
+"""The author of a resolution whose value the call's own function has returned."""
+
 _SHOWN = 500
 
 
@@ -53,8 +56,17 @@ class Halted:
         return "returned" if self.returned or _has_returned(self.call) else None
 
 
-def permitted_outcomes(known: Known | None, *, is_executing: bool) -> tuple[Outcome, ...]:
-    """Return the outcomes that a user may state for a call. What is known wins over what the user guesses."""
+def permitted_outcomes(known: Known | None, *, is_executing: bool, is_busy: bool = False) -> tuple[Outcome, ...]:
+    """Return the outcomes that a user may state for a call. What is known wins over what the user guesses.
+
+    Args:
+        is_executing: True if a reachable process is still executing the call.
+        is_busy: True if a process holds the call's run, so that no resolution can be written now.
+    """
+    if is_busy:
+        return ()
+    if known == "key_changed":
+        return ("did_not_happen",)
     if known == "returned" or is_executing:
         return ("happened",)
     return ("happened", "did_not_happen", "failed")
@@ -81,11 +93,24 @@ def started_calls(fold: Fold) -> list[PastCall]:
 
 
 def is_unresolved(call: Call) -> bool:
-    """Return whether an executed unsafe call has an unknown outcome. A copy or a duplicate was not executed."""
+    """Return whether the user should resolve a call: it is unknown, and was unsafe or was reported as unknown.
+
+    A call that was not executed counts only if it stands for an `original`.
+    """
     if not call.outcome_unknown:
         return False
     start = start_of(call)
-    return start.replay == "unsafe" and start.child is None and start.source is None
+    if start.child is not None or (start.source is not None and start.original is None):
+        return False
+    return start.replay == "unsafe" or (isinstance(call, PastCall) and reports_unknown(start, call.result))
+
+
+def reports_unknown(start: Start, record: Record | None) -> bool:
+    """Return whether a record is the result that tells a model that the outcome of a tool call is unknown.
+
+    A new attempt closes the open calls of earlier ones with such results too, but no model reads those.
+    """
+    return isinstance(record, ToolResult) and record.interrupted is not None and record.attempt == start.attempt
 
 
 def has_unresolved(fold: Fold) -> bool:
@@ -93,17 +118,19 @@ def has_unresolved(fold: Fold) -> bool:
 
 
 def unsettled_starts(records: Iterable[Record]) -> list[Start]:
-    """Return the intents of the unsafe calls whose outcome is unknown, in order."""
+    """Return the intents of the unknown calls that were unsafe or were reported as unknown, in order."""
     found: dict[int, Start] = {}
     started: dict[int, Start] = {}
     for record in records:
         match record:
             case ToolIntent(replay="unsafe", child=None) | StepAttempt(replay="unsafe"):
                 started[record.seq] = found[record.seq] = record
+            case ToolIntent(child=None):
+                started[record.seq] = record
             case ToolResult(reused=None) if record.intent in started:
                 if record.interrupted is None:
                     found.pop(record.intent, None)
-                else:
+                elif reports_unknown(started[record.intent], record):
                     found[record.intent] = started[record.intent]
             case StepValue() | StepError(outcome="not_started" | "failed"):
                 _settle(found, (record.step, record.name))

@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 import contextlib
+from functools import partial
 from typing import Literal, NamedTuple, cast
 
 from pydantic import JsonValue
@@ -21,11 +22,11 @@ from agentbook.durable.calls.named.step_functions import check_name
 from agentbook.durable.calls.tool_call_types import SubmittedAnswer
 from agentbook.durable.journal import resolutions, trust
 from agentbook.durable.journal.approval_requests import approval_id, key_of_approval, subject_of_approval, verdict
-from agentbook.durable.journal.effect_ledger import has_holder
 from agentbook.durable.journal.records import Question, Resolution, StepRuling, timestamp
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.resolutions import StatedOutcome
 from agentbook.durable.runs import early_answers, inputs, storage
+from agentbook.durable.runs.call_knowledge import is_idle
 from agentbook.durable.runs.control import resume
 from agentbook.durable.runs.dispatching import halts_of
 from agentbook.durable.runs.drivers import asked_by
@@ -351,16 +352,6 @@ async def resolve(
             f"Run {run} has no call {subject!r}. Pass a position or a key from run.calls().", "not_halted"
         )
 
-    async def is_idle() -> bool:
-        latest = await storage.load(connection, root_of(run))
-        if latest is None or latest.snapshot.ended:
-            # The holder of a cancelled run may still be waiting for the call.
-            return not await has_holder(connection, root_of(run))
-        if snapshot.ended or latest.snapshot.status in ("halted", "waiting"):
-            return True
-        # A call with an effect key blocks other runs, which cannot wait for a dead script to be started again.
-        return answer.intent is not None and not await has_holder(connection, root_of(run))
-
     record = await resolutions.resolve(
         connection,
         (run, name),
@@ -370,7 +361,7 @@ async def resolve(
         redactor=redactor,
         head=snapshot.step.head,
         min_age=min_age,
-        is_idle=is_idle,
+        is_idle=partial(is_idle, connection, snapshot, has_key=answer.intent is not None),
     )
     await resume_resolved(connection, snapshot, record)
 

@@ -42,6 +42,14 @@ class Driver:
         """Return the limits that halt the run or its sub-agents. Raise `UsageError` if one of `names` cannot be set."""
         return await _overruns(connection, [run])
 
+    async def is_held_elsewhere(self, connection: Connection, run: RunSnapshot) -> bool:
+        """Return True if only another book can resolve the run's calls, because it keeps its claim while it waits."""
+        return False
+
+    def resolves_at_rest(self, run: RunSnapshot) -> bool:
+        """Return True if a resolution has a claim of its own, and so must wait until no process executes the run."""
+        return True
+
 
 class _CellDriver(Driver):
     idle_text = "for its cell or script to run again"
@@ -82,6 +90,14 @@ class _CellDriver(Driver):
                 f"Run {run.run} is driven by a cell and has no {' or '.join(names)}. Run the cell again to resume it."
             )
         return reached
+
+    async def is_held_elsewhere(self, connection: Connection, run: RunSnapshot) -> bool:
+        if self.resolves_at_rest(run) or run.book == connection.owner:
+            return False
+        return await living_holder(connection, run, wait=False) is not None
+
+    def resolves_at_rest(self, run: RunSnapshot) -> bool:
+        return bool(run.suspended) or run.ended  # no process may enter such a run
 
 
 def driver_of(run: RunSnapshot) -> Driver:

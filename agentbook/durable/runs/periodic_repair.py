@@ -14,13 +14,14 @@ from dataclasses import dataclass, field
 from datetime import datetime
 
 from agentbook.base.errors import JournalError
-from agentbook.base.ids import root_of, run_of
+from agentbook.base.ids import first_try, root_of, run_of
 from agentbook.durable.journal.reader import FoldCache, read_fold
 from agentbook.durable.journal.records import Pause, Resolution
 from agentbook.durable.journal.unknown_outcomes import halt_pause, open_halts
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.consumer import SERVER_ERRORS
 from agentbook.durable.runs.control import end, resume
+from agentbook.durable.runs.copied_calls import resolve_copies
 from agentbook.durable.runs.dispatching import ensure, halts_of
 from agentbook.durable.runs.events import StepEvent, end_id, event_of
 from agentbook.durable.runs.halted_duplicates import resume_duplicate
@@ -124,6 +125,9 @@ class PeriodicRepair:
             if age > self.settled and await finish_purge(self.connection, run):
                 self.counts["purged"] += 1
             return
+        may_have_copies = run.parent is None and run.run != first_try(run.run)
+        if may_have_copies and (run.unknown_steps or run.status == "halted"):
+            await resolve_copies(self.connection, run)  # the run may have been busy when an original was resolved
         if run.unknown_steps and run.shown.ended:
             await review(self.connection, run.run)  # a late result may have resolved the call
         expired = stored.seq <= old_enough and is_expired(run, age, self.retention)

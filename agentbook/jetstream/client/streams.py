@@ -132,6 +132,10 @@ class Names:
     def holder(self, run: str, step: str) -> str:
         return self.subject("agent", "holder", run, step)
 
+    def executions(self, process: str) -> str:
+        """Return the subject for asking a process whether it is still executing a call."""
+        return self.subject("agent", "executions", text_token(process))
+
     def refused(self, run: str) -> str:
         return self.subject("agent", "refused", run)
 

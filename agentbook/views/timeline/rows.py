@@ -26,7 +26,9 @@ from agentbook.durable.journal.records import (
     SagaFailed,
     StepRuling,
     Stopped,
+    ToolIntent,
 )
+from agentbook.durable.journal.unknown_outcomes import LATE_RESULT, reports_unknown
 from agentbook.history.calls import Call
 from agentbook.history.positions import without_approval
 from agentbook.history.processes import Handover
@@ -101,6 +103,10 @@ def call_row(call: Call) -> Row:
         depth=call.depth,
         turn=call.turn,
     )
+    if _has_returned_late(call):
+        row.cells |= {
+            process: described.status for process, origin in call.origins.items() if origin == "outcome unknown"
+        }
     if call.kind in ("step", "question", "sleep") and call.within is None:
         row.order = call.order
     if call.ms is not None and not call.source:
@@ -108,6 +114,10 @@ def call_row(call: Call) -> Row:
         if call.kind in ("question", "sleep"):  # the run's time leaves these out
             row.took = f"waited {row.took}"
     return row
+
+
+def _has_returned_late(call: Call) -> bool:
+    return any(event.resolution and event.resolution.by == LATE_RESULT for event in call.events)
 
 
 def _result(call: Call) -> str:
@@ -139,7 +149,9 @@ def _notes(call: Call) -> Iterator[Mark]:
         elif event.reuses:
             continue  # the row of the earlier attempt has its error
         elif event.kind == "interrupted":
-            if call.replay == "unsafe":
+            start = event.start and event.start.record
+            was_told = isinstance(start, ToolIntent) and reports_unknown(start, record)
+            if (call.replay == "unsafe" or was_told) and not _has_returned_late(call):
                 yield Mark("may have happened: not run again", "bad")
         elif event.error and "stopped" not in (call.origin, event.kind):
             failure = words.failed(event.error, event.kind)

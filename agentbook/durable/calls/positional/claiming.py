@@ -79,7 +79,12 @@ class JournalRequest:
     @property
     def process(self) -> str:
         """As `Claim.process`. For a remote worker, it is the name without the suffix of this task."""
-        return self.worker.rpartition(" ")[0] if self.remote else (self.book or self.cell_book)[:8]
+        return self.worker.rpartition(" ")[0] if self.remote else process_of(self.book or self.cell_book)
+
+
+def process_of(book: str) -> str:
+    """Return the `Claim.process` of a book's claims."""
+    return book[:8]
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,6 +38,7 @@ from agentbook.base.usage import Spent
 from agentbook.durable.calls import gate
 from agentbook.durable.calls.call_policy import Approve, CallPolicy, Reconcile, refusing_other_options
 from agentbook.durable.calls.call_progress import CallCounts, Positions
+from agentbook.durable.calls.executions import note_returned
 from agentbook.durable.calls.holds import pause_of
 from agentbook.durable.calls.journal_services import WITHOUT_WORKER, JournalServices, LateResult
 from agentbook.durable.calls.pausing import PauseCoordinator
@@ -469,6 +470,7 @@ class TurnJournal:
         A worker that was fenced by a takeover writes nothing: only the successor decides about its calls. If it
         does not know of the takeover yet, `late_results.py` finds that out from the journal.
         """
+        note_returned(start)
         record_late = self.services.record_late
         if record_late is not None and not isinstance(self._stop_signal or self.writer.ended_by, Fenced):
             record_late(LateResult(start, value, self.writer, in_flight))

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 from agentbook.base import system
+from agentbook.durable.calls.executions import prolonging
 from agentbook.durable.calls.replay.replay_order import ReplayOrder
 from agentbook.durable.calls.scopes import Scope
 from agentbook.durable.journal.error_locations import remember_user_line
@@ -340,7 +341,7 @@ class UserLoop(_Loop):
     def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
         """Pass the context to a thread, as `asyncio.to_thread` does, so that the rules of its caller's run apply."""
         if executor is None or type(executor) is ThreadPoolExecutor:
-            func = functools.partial(contextvars.copy_context().run, func)
+            func = functools.partial(contextvars.copy_context().run, prolonging(func))
         return super().run_in_executor(executor, func, *args)
 
     def _asyncgen_finalizer_hook(self, agen: object) -> None:

@@ -3,7 +3,9 @@
 import queue
 from contextlib import suppress
 
+import pydantic_ai
 import pytest
+from pydantic_ai.models.function import FunctionModel
 from support.deadlines import DEADLINE
 
 import agentbook
@@ -106,6 +108,75 @@ def test_resolution_of_an_ended_run_settles_its_key_and_keeps_its_seal(new_book,
     assert run.check(key=key)
     book.start(billing(bank, once="refund:{order}"), "Again.").wait()
     assert bank == [7]
+
+
+@pytest.mark.rule("an-unknown-outcome-stays-pending")
+def test_call_of_a_safe_tool_is_listed_if_its_model_is_told_that_the_outcome_is_unknown(book):
+    @tool(replay="safe")
+    def sync() -> str:
+        """Synchronize."""
+        raise OutcomeUnknown("No reply.")
+
+    run = book.start(Agent("clerk", model=ScriptedModel([ToolCall("sync", {}), "Sorry."]), tools=[sync]), "Go.")
+    run.wait()
+    assert "sync" in run.info.warning
+    assert [item.kind for item in book.pending()] == ["unknown"]
+    run.resolve("1.1", value="done")
+    assert (book.pending(), run.info.warning) == ([], None)
+
+
+def next_try(book, bank, number, host, **options):
+    """Start the next try of a cell, whose agent differs only in its instructions."""
+    agent = billing(bank, **options)
+    agent = Agent("billing", model=agent.model, tools=agent.toolbox.values(), instructions=f"Version {number}.")
+    run = book.start(host(agent), "Go.", cell="refund")
+    with suppress(agentbook.RunHalted):
+        run.wait()
+    return run
+
+
+def alone(agent):
+    return agent
+
+
+def as_sub_agent(agent):
+    model = ScriptedModel([ToolCall("billing", {"input": "Go."}), "Sorry."])
+    return Agent("boss", model=model, tools=[agentbook.sub_agent("billing", "Refunds.", agent)])
+
+
+@pytest.mark.parametrize("host", [alone, as_sub_agent])
+@pytest.mark.parametrize("resolved", [0, 2])
+def test_resolution_of_a_call_or_its_copy_applies_to_all_tries_and_the_key(book, bank, host, resolved):
+    tries = [next_try(book, bank, number, host, once="refund:{order}") for number in range(3)]
+    assert [item.run for item in book.pending()] == [tries[0].id]
+    (copy,) = tries[2].pending()
+    tries[resolved].resolve(copy.position, value="paid")
+    assert [run.calls().find("refund").output for run in tries] == ["paid"] * 3
+    assert (book.pending(), tries[2].info.warning, book.effects()[0].state, bank) == ([], None, "done", [7])
+
+
+def test_later_try_knows_that_a_copied_call_did_not_happen(book, bank):
+    tries = [next_try(book, bank, number, alone) for number in range(2)]
+    tries[1].resolve("1.1", did_not_happen=True)
+    next_try(book, bank, 2, alone)
+    assert bank == [7, 7]
+
+
+def test_later_try_of_another_librarys_agent_gets_the_resolved_value(book, bank):
+    def reply(messages, _):
+        call = pydantic_ai.ToolCallPart("refund", {"order": 7})
+        return pydantic_ai.ModelResponse([call if len(messages) == 1 else pydantic_ai.TextPart("Sorry.")])
+
+    def start(version):
+        tools = list(billing(bank).toolbox.values())
+        agent = pydantic_ai.Agent(FunctionModel(reply), name="billing", tools=tools, instructions=version)
+        run = book.start(agentbook.PydanticAgent(agent), "Go.", cell="refund")
+        run.wait()
+        return run
+
+    start("First.")
+    start("Second.").resolve("1.1", value="paid")
+    assert (start("Third.").calls().find("refund").output, book.pending(), bank) == ("paid", [], [7])
 
 
 def test_call_of_a_killed_process_is_listed_from_its_cancellation_to_its_purge(book):

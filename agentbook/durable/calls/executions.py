@@ -1,0 +1,130 @@
+"""Which calls this process is still executing, and how another process asks (internals/calls.md, Late results).
+
+Python cannot stop a thread. So a function may outlive its timeout, its turn and its claim, and only its own process
+can tell. Each book answers for the calls that it has started.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import ParamSpec, Self, TypeVar
+
+from pydantic import BaseModel, ValidationError
+
+from agentbook.base import codec, system
+from agentbook.durable.calls.scopes import Scope
+from agentbook.durable.journal.unknown_outcomes import Start
+from agentbook.jetstream.client.connection import Connection
+from agentbook.jetstream.client.messages import Message
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_PROBE_SECONDS = 1.0
+
+_lock = threading.RLock()  # a finalizer may end an execution while its thread holds the lock
+_executing = Counter[str]()
+_returned: set[str] = set()
+
+
+def _forget_parent() -> None:
+    global _lock
+    _lock = threading.RLock()
+    _executing.clear()
+
+
+system.after_fork(_forget_parent)
+
+
+def _id_of(start: Start) -> str:
+    return f"{start.claim}.{start.seq}"
+
+
+@dataclass(slots=True, eq=False)
+class Execution(Scope):
+    """Encloses the function of the call with the intent `start`. The call is executing until all such blocks end."""
+
+    start: Start | None
+
+    def __enter__(self) -> Self:
+        self.count(1)
+        return self.enter()
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.leave()
+        self.count(-1)
+
+    def count(self, change: int) -> None:
+        if self.start is None:
+            return
+        id_ = _id_of(self.start)
+        with _lock:
+            _executing[id_] += change
+            if not _executing[id_]:
+                del _executing[id_]
+
+
+def open_executions() -> list[Execution]:
+    """Return the unfinished executions around the current code. A task that has outlived its call is part of none."""
+    return [scope for scope in Execution.enclosing() if scope.start and _id_of(scope.start) in _executing]
+
+
+def prolong(executions: Iterable[Execution]) -> ExitStack:
+    """Keep calls executing until the returned stack is closed, in any thread."""
+    stack = ExitStack()
+    for execution in executions:
+        execution.count(1)
+        stack.callback(execution.count, -1)
+    return stack
+
+
+def prolonging(function: Callable[P, T]) -> Callable[P, T]:
+    """Wrap a function for another thread, so that the calls around the current code are executing while it runs."""
+    executions = open_executions()
+    if not executions:
+        return function
+
+    def work(*args: P.args, **kwargs: P.kwargs) -> T:
+        with prolong(executions):
+            return function(*args, **kwargs)
+
+    return work
+
+
+def note_returned(start: Start) -> None:
+    """Remember that a call has returned late. Its value may be recorded only later, or never."""
+    _returned.add(_id_of(start))
+
+
+class ExecutionReport(BaseModel, frozen=True, defer_build=codec.DEFER_BUILD):
+    """What a process says about a call. `executing_in` is its name if it is still executing the call, otherwise ""."""
+
+    executing_in: str = ""
+    has_returned: bool = False
+
+
+async def answer_for(connection: Connection, process: str, name: str) -> None:
+    """Answer the questions about the calls that were started under claims with this `Claim.process`."""
+
+    async def reply(question: Message) -> None:
+        id_ = question.data.decode(errors="replace")
+        # In this order: a thread notes its return before it ends its execution.
+        executing_in = f"{name} on {socket.gethostname()}" if id_ in _executing else ""
+        report = ExecutionReport(executing_in=executing_in, has_returned=id_ in _returned)
+        await connection.respond(question, report.model_dump_json().encode())
+
+    await connection.subscribe(connection.names.executions(process), reply, wait=False)
+
+
+async def ask_about(connection: Connection, process: str, start: Start) -> ExecutionReport:
+    """Ask the process that has started a call. The report is empty if that process is gone or does not reply."""
+    try:
+        answer = await connection.request(connection.names.executions(process), _id_of(start).encode(), _PROBE_SECONDS)
+        return ExecutionReport() if answer is None else ExecutionReport.model_validate_json(answer)
+    except (TimeoutError, ValidationError):
+        return ExecutionReport()
