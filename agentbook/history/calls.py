@@ -26,6 +26,7 @@ from agentbook.durable.journal.records import (
     ToolIntent,
     WithRequest,
 )
+from agentbook.durable.journal.unknown_outcomes import reports_unknown
 from agentbook.history.model_activity import NO_ACTIVITY, Activity, activity_in
 from agentbook.history.model_requests import Request, RequestLog
 from agentbook.history.reply_formats import ProviderCall, Source
@@ -190,6 +191,12 @@ class Event:
     def is_outcome(self) -> bool:
         """True if the event ends an execution of its call, with a known or an unknown outcome."""
         return self.kind in _STATUS
+
+    @property
+    def reports_unknown(self) -> bool:
+        """True if the event tells a model that the outcome of its tool call is unknown."""
+        start = self.start.record if self.start else None
+        return isinstance(start, ToolIntent) and reports_unknown(start, self.record)
 
     @property
     def is_reply(self) -> bool:

@@ -29,7 +29,6 @@ from agentbook.adapters.api import AdapterCall, AdapterResult, RunningCall, as_j
 from agentbook.adapters.pydantic_ai.harness import function_schema_of, with_known_options
 from agentbook.adapters.pydantic_ai.lost_types import is_table_or_picture, typed_fields
 from agentbook.adapters.pydantic_ai.messages import FILES, plain_images, restore_plain_images
-from agentbook.durable.calls.executions import prolonging
 from agentbook.models.interop import content_of
 
 UNNAMED_SERVER = "mcp-server"
@@ -147,7 +146,7 @@ def _watched(tool: Any, running: RunningCall) -> Any:
             return cast("object", value)
 
         schema = copy.copy(schema)
-        schema.function = prolonging(in_thread)
+        schema.function = running.for_thread(in_thread)
         call = schema.call
 
     async def call_func(*args: object) -> object:

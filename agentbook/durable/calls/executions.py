@@ -7,8 +7,6 @@ can tell. Each book answers for the calls that it has started.
 from __future__ import annotations
 
 import socket
-import threading
-from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -16,7 +14,7 @@ from typing import ParamSpec, Self, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
-from agentbook.base import codec, system
+from agentbook.base import codec
 from agentbook.durable.calls.scopes import Scope
 from agentbook.durable.journal.unknown_outcomes import Start
 from agentbook.jetstream.client.connection import Connection
@@ -27,18 +25,10 @@ T = TypeVar("T")
 
 _PROBE_SECONDS = 1.0
 
-_lock = threading.RLock()  # a finalizer may end an execution while its thread holds the lock
-_executing = Counter[str]()
+# Each change of these is one atomic operation, so threads need no lock.
+_executing: dict[object, Start] = {}
+"""The intent of a call, for each task or thread that is executing it."""
 _returned: set[str] = set()
-
-
-def _forget_parent() -> None:
-    global _lock
-    _lock = threading.RLock()
-    _executing.clear()
-
-
-system.after_fork(_forget_parent)
 
 
 def _id_of(start: Start) -> str:
@@ -52,45 +42,38 @@ class Execution(Scope):
     start: Start | None
 
     def __enter__(self) -> Self:
-        self.count(1)
+        if self.start is not None:
+            _executing[self] = self.start
         return self.enter()
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self.leave()
-        self.count(-1)
-
-    def count(self, change: int) -> None:
-        if self.start is None:
-            return
-        id_ = _id_of(self.start)
-        with _lock:
-            _executing[id_] += change
-            if not _executing[id_]:
-                del _executing[id_]
+        _executing.pop(self, None)
 
 
-def open_executions() -> list[Execution]:
-    """Return the unfinished executions around the current code. A task that has outlived its call is part of none."""
-    return [scope for scope in Execution.enclosing() if scope.start and _id_of(scope.start) in _executing]
+def executing_calls() -> list[Start]:
+    """Return the intents of the calls around the current code. A task that has outlived its call is part of none."""
+    return [scope.start for scope in Execution.enclosing() if scope.start and scope in _executing]
 
 
-def prolong(executions: Iterable[Execution]) -> ExitStack:
+def prolong(calls: Iterable[Start]) -> ExitStack:
     """Keep calls executing until the returned stack is closed, in any thread."""
     stack = ExitStack()
-    for execution in executions:
-        execution.count(1)
-        stack.callback(execution.count, -1)
+    for start in calls:
+        token = object()
+        _executing[token] = start
+        stack.callback(_executing.pop, token)
     return stack
 
 
 def prolonging(function: Callable[P, T]) -> Callable[P, T]:
     """Wrap a function for another thread, so that the calls around the current code are executing while it runs."""
-    executions = open_executions()
-    if not executions:
+    calls = executing_calls()
+    if not calls:
         return function
 
     def work(*args: P.args, **kwargs: P.kwargs) -> T:
-        with prolong(executions):
+        with prolong(calls):
             return function(*args, **kwargs)
 
     return work
@@ -114,7 +97,8 @@ async def answer_for(connection: Connection, process: str, name: str) -> None:
     async def reply(question: Message) -> None:
         id_ = question.data.decode(errors="replace")
         # In this order: a thread notes its return before it ends its execution.
-        executing_in = f"{name} on {socket.gethostname()}" if id_ in _executing else ""
+        is_executing = id_ in map(_id_of, _executing.copy().values())
+        executing_in = f"{name} on {socket.gethostname()}" if is_executing else ""
         report = ExecutionReport(executing_in=executing_in, has_returned=id_ in _returned)
         await connection.respond(question, report.model_dump_json().encode())
 

@@ -26,9 +26,8 @@ from agentbook.durable.journal.records import (
     SagaFailed,
     StepRuling,
     Stopped,
-    ToolIntent,
 )
-from agentbook.durable.journal.unknown_outcomes import LATE_RESULT, reports_unknown
+from agentbook.durable.journal.unknown_outcomes import LATE_RESULT
 from agentbook.history.calls import Call
 from agentbook.history.positions import without_approval
 from agentbook.history.processes import Handover
@@ -149,9 +148,7 @@ def _notes(call: Call) -> Iterator[Mark]:
         elif event.reuses:
             continue  # the row of the earlier attempt has its error
         elif event.kind == "interrupted":
-            start = event.start and event.start.record
-            was_told = isinstance(start, ToolIntent) and reports_unknown(start, record)
-            if (call.replay == "unsafe" or was_told) and not _has_returned_late(call):
+            if (call.replay == "unsafe" or event.reports_unknown) and not _has_returned_late(call):
                 yield Mark("may have happened: not run again", "bad")
         elif event.error and "stopped" not in (call.origin, event.kind):
             failure = words.failed(event.error, event.kind)

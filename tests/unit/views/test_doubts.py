@@ -54,12 +54,13 @@ def test_final_commit_takes_unknown_calls_from_the_fold(story) -> None:
     assert may_have_happened_in(fold(records)) == History(records).unknown_calls()
 
 
-def test_safe_calls_and_sub_agents_are_not_listed() -> None:
+def test_safe_calls_are_listed_only_if_the_model_was_told_and_sub_agents_never() -> None:
     story = Story()
     story.claim("kernel 1", "aaaa")
+    story.intent(2, "look")
     story.interrupted(story.intent(0, "search"))
     story.interrupted(story.add(ToolIntent(position=1, name="ask", input=None, replay="unsafe", key="k", child="c")))
-    assert calls_to_check(History(story.records).unknown_calls()) is None
+    assert History(story.records).unknown_calls() == ["search"]
 
 
 @pytest.mark.parametrize("outcome", ["happened", "failed", "did_not_happen"])
