@@ -6,6 +6,7 @@ can tell. Each book answers for the calls that it has started.
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
@@ -91,15 +92,18 @@ class ExecutionReport(BaseModel, frozen=True, defer_build=codec.DEFER_BUILD):
     has_returned: bool = False
 
 
+def _report(id_: str, name: str) -> ExecutionReport:
+    # In this order: a thread notes its return before it ends its execution.
+    is_executing = id_ in map(_id_of, _executing.copy().values())
+    executing_in = f"{name} on {socket.gethostname()}" if is_executing else ""
+    return ExecutionReport(executing_in=executing_in, has_returned=id_ in _returned)
+
+
 async def answer_for(connection: Connection, process: str, name: str) -> None:
     """Answer the questions about the calls that were started under claims with this `Claim.process`."""
 
     async def reply(question: Message) -> None:
-        id_ = question.data.decode(errors="replace")
-        # In this order: a thread notes its return before it ends its execution.
-        is_executing = id_ in map(_id_of, _executing.copy().values())
-        executing_in = f"{name} on {socket.gethostname()}" if is_executing else ""
-        report = ExecutionReport(executing_in=executing_in, has_returned=id_ in _returned)
+        report = _report(question.data.decode(errors="replace"), name)
         await connection.respond(question, report.model_dump_json().encode())
 
     await connection.subscribe(connection.names.executions(process), reply, wait=False)
@@ -109,6 +113,8 @@ async def ask_about(connection: Connection, process: str, start: Start) -> Execu
     """Ask the process that has started a call. The report is empty if that process is gone or does not reply."""
     try:
         answer = await connection.request(connection.names.executions(process), _id_of(start).encode(), _PROBE_SECONDS)
-        return ExecutionReport() if answer is None else ExecutionReport.model_validate_json(answer)
+        if answer is None:  # its book is closed, but that may have been a book of this process
+            return _report(_id_of(start), f"process {os.getpid()}")
+        return ExecutionReport.model_validate_json(answer)
     except (TimeoutError, ValidationError):
         return ExecutionReport()

@@ -233,8 +233,10 @@ def test_a_late_result_is_a_conflict_once_a_successor_has_continued(new_book, ca
     first.close()
     run = new_book().start(code, "go", run_id="r")
     run.wait()
+    assert_only_a_value_is_permitted(run, "still executing")
     bank.release.set()
     wait_until(lambda: "Conflict" in caplog.text or resolutions(run))
+    assert_only_a_value_is_permitted(run, "has returned")
     assert resolutions(run) == []
     assert "pay returned 'receipt' late" in caplog.text
 
