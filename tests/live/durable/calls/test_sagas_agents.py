@@ -250,8 +250,11 @@ def test_a_call_that_did_not_happen_is_skipped(book, world):
     run = start(book, trip(world, FLIGHT, HOTEL, "booked"))
     wait_until(lambda: "hotel" in world.done)
     run.cancel()
-    run.resolve(halt(run).subject, did_not_happen=True)
+    subject = halt(run).subject
+    world.raises["hotel"] = NoRoom()
     world.gates["hotel"].set()
+    wait_until(lambda: not run.pending()[0].executing_in)
+    run.resolve(subject, did_not_happen=True)
     with pytest.raises(RunCancelledError):
         run.wait()
     assert world.undone_names == ["flight"]
