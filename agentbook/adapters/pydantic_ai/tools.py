@@ -146,7 +146,7 @@ def _watched(tool: Any, running: RunningCall) -> Any:
             return cast("object", value)
 
         schema = copy.copy(schema)
-        schema.function = in_thread
+        schema.function = running.for_thread(in_thread)
         call = schema.call
 
     async def call_func(*args: object) -> object:

@@ -296,7 +296,8 @@ def by_shell(run, item, answer):
 
 def by_http(run, item, answer):
     with serving(run.book) as gateway:
-        (listed,) = (each for each in gateway.http.get("/pending").json()["pending"] if each["subject"] == item.subject)
+        pending = gateway.http.get("/pending").json()["pending"]
+        (listed,) = (each for each in pending if each["subject"] in (item.subject, item.original))
         assert [each["name"] for each in listed["answers"]] == [each.name for each in item.answers]
         (request,) = (each for each in listed["answers"] if each["name"] == answer.name)
         if request["path"] is None:
@@ -376,7 +377,7 @@ def buttons_in_views(run, item):
         return card.chat.chat.asks, [ask for line in dashboard.lines for ask in line.asks]
 
     for asks in (*run.book.core.service.call(read), run.chat.asks):
-        (ask,) = (ask for ask in asks if ask.subject == item.subject)
+        (ask,) = (ask for ask in asks if ask.subject in (item.subject, item.original))
         yield ask.buttons
 
 
