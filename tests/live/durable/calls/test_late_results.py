@@ -149,7 +149,7 @@ def test_a_late_result_after_an_operators_resolution_is_a_conflict(book, caplog)
 
 def assert_only_a_value_is_permitted(run, reason):
     (item,) = run.pending()
-    assert item.outcomes == ("happened",)
+    assert [answer.name for answer in item.answers] == ["happened"]
     for guess in ({"did_not_happen": True}, {"error": "declined"}):
         with pytest.raises(OperationRejected, match=reason):
             run.resolve(item.subject, **guess)
@@ -216,7 +216,7 @@ def test_a_late_result_waits_for_the_next_answer_and_still_guards_its_tool(book)
     assert is_thinking.wait(DEADLINE)
     bank.release.set()
     wait_until(lambda: run.pending()[0].known == "returned")
-    assert run.pending()[0].outcomes == ()
+    assert run.pending()[0].answers == ()
     may_reply.set()
     wait_until(lambda: resolutions(run))
     run.follow_up("Pay.")
