@@ -225,6 +225,10 @@ class HookRunner:
         (item,) = await with_positions(self._connection, [item])
         redact = self._loops.redactor.text
         item = replace(item, prompt=redact(item.prompt), cause=redact(item.cause))
+        if item.tool:  # its text is made of these fields
+            arguments = self._loops.redactor.value(item.arguments)
+            reasons = tuple(reason._replace(text=redact(reason.text)) for reason in item.reasons)
+            item = replace(item, input=arguments, reasons=reasons, hint=redact(item.hint))
         return Notification(id_, run.shown_type, url, item)
 
     async def _id_of(self, run: RunSnapshot, item: Waiting) -> str:

@@ -15,6 +15,7 @@ from agentbook import views
 from agentbook.base.errors import AgentbookError, UsageError
 from agentbook.base.optional_libraries import require_pandas
 from agentbook.book.reading.live_display import LiveDisplay, live_widget
+from agentbook.book.reading.live_facts import approval_html
 from agentbook.book.reading.outcome import RunFigures, RunInfo, figures_of, info_now, summary
 from agentbook.book.reading.progress import reading_progress, reporting
 from agentbook.book.run import timelines_of
@@ -170,7 +171,7 @@ class WaitingList(LiveDisplay, list[Waiting]):
 
 
 def _approval_html(item: Waiting) -> str:
-    html = views.asks.approval(item.prompt, unsafe=item.unsafe, runs_code=item.runs_code)
+    html = approval_html(item)
     html += views.asks.warning(item.warning)
     return views.asks.with_position(html, f"{item.run} {item.label}")
 

@@ -27,7 +27,7 @@ from agentbook.book import Book
 from agentbook.book.commands import operations
 from agentbook.book.reading import event_stream
 from agentbook.book.reading.outcome import until, until_done_or_asking
-from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, approval_id, key_of_approval, name_in
+from agentbook.durable.journal.approval_requests import APPROVAL_PREFIX, approval_id, key_of_approval
 from agentbook.durable.journal.payloads import unspilled
 from agentbook.durable.runs import inputs, storage
 from agentbook.durable.runs.snapshots import AGENT_STEP
@@ -475,10 +475,9 @@ class _Chat:
         for item in state.pending:
             call = self.call_ids.get(item.subject)
             if call is not None:
-                # Only the prompt names the tool. A step that needs an approval was not requested by the model.
-                name = name_in(item.prompt)
-                if any(requested["name"] == name for requested in self._requested):
-                    yield from self._tool_call(call, name, to_json(item.input).decode())
+                # A step that needs an approval was not requested by the model.
+                if any(requested["name"] == item.tool for requested in self._requested):
+                    yield from self._tool_call(call, item.tool, to_json(item.input).decode())
                 else:
                     del self.call_ids[item.subject]
         if state.output is not None and state.output != self._last_text:

@@ -202,6 +202,7 @@ def _pending(waiting: Waiting) -> Pending:
         prompt=waiting.prompt,
         schema=waiting.schema,
         cause=waiting.cause,
+        tool=waiting.tool,
         input=codec.plain(cast("Any", waiting.input)),
         key=waiting.key,
         parameters=waiting.parameters,

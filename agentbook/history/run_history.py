@@ -551,6 +551,8 @@ def outcome_in(record: Record) -> _Outcome:
             return "returned", value, None
         case ToolIntent(input=value) | StepAttempt(input=value) | StepStarted(input=value):
             return "started", value, None
+        case Question() if record.tool:
+            return "started", record.input, None
         case Question(prompt=value) | Timer(wake_at=value):
             return "started", value, None
         case ToolResult(interrupted=None):

@@ -25,6 +25,7 @@ from agentbook.durable.calls.rereads import Checking
 from agentbook.durable.calls.scopes import RunScope
 from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.fenced_writer import Writer
+from agentbook.durable.journal.records import ApprovalReason
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs.budgets import Budget
 from agentbook.durable.runs.snapshots import Fork, RunSnapshot
@@ -36,13 +37,10 @@ from agentbook.reuse.try_ledger import Progress
 
 log = logging.getLogger(__name__)
 
-FOR_REAL = "This run is a fork, but the call would run for real."
+_FOR_REAL = ApprovalReason(kind="fork")
 _BY_PLACE = (
     "In fork {run}, edited requests before the point get the replies that were recorded in their places. If their "
     "order or their subjects have changed, fork without at=."
-)
-_UNKNOWN_OPERATION = (
-    "The agent's library makes it, and it may have effects. To allow it each time, pass live=[{name!r}]."
 )
 
 
@@ -222,8 +220,8 @@ class ForkInterceptor(Copier):
             self._progress.has_new_effect |= not is_read
             return None
         if isinstance(call, NewStep) and call.role is not None and call.role.kind == "internal":
-            return AskApproval(f"{FOR_REAL} {_UNKNOWN_OPERATION.format(name=call.name)}")
-        return None if is_read else AskApproval(FOR_REAL)
+            return AskApproval((_FOR_REAL, ApprovalReason(kind="library_operation")))
+        return None if is_read else AskApproval((_FOR_REAL,))
 
     def _note_reply_by_place(self) -> None:
         if not self._has_noted_edit:

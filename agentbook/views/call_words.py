@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal, NamedTuple
 
-from agentbook.durable.journal.approval_requests import verdict
+from agentbook.durable.journal.approval_requests import prompt_of, verdict
 from agentbook.durable.journal.payloads import is_blob
-from agentbook.durable.journal.records import Replay, Timer
+from agentbook.durable.journal.records import Question, Replay, Timer
 from agentbook.history.calls import Call, Event, Origin
 from agentbook.models.model import RECORDED
 from agentbook.views import words
@@ -93,6 +93,8 @@ class CallWords:
                 return f"{visible(call.name).replace('_', '-')} {words.brief(first.value)}"
             case "question":
                 settled = words.approval(call) if call.status == "completed" else None  # its call has the arguments
+                if isinstance(first.record, Question) and first.record.tool and not settled:
+                    arguments = prompt_of(first.record)
                 return settled or f"question {words.brief(arguments or call.name, LABEL_LENGTH)}"
             case "sleep":
                 kind = "time limit" if is_time_limit(call) else "sleep"

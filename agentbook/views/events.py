@@ -8,6 +8,7 @@ from functools import partial
 from typing import Literal
 
 from agentbook.base.notices import one_message, printable
+from agentbook.durable.journal.approval_requests import prompt_of
 from agentbook.durable.journal.records import (
     Answer,
     Claim,
@@ -174,7 +175,7 @@ class EventTranslator:
                 self._holder = record.worker
                 yield event(kind="turn_started", name=record.worker)
             case Question():
-                yield event(kind="question", text=record.prompt)
+                yield event(kind="question", text=prompt_of(record))
             case Answer():
                 yield event(kind="answer", value=record.value, by=record.by)
             case QuestionClosed():

@@ -415,8 +415,8 @@ class Process:
     async def _approve(self, question):
         self.halts.append("approval")
         records = (record for journal in self.world.journals() for record in journal)
-        prompt = next(record.prompt for record in records if record.kind == "question" and record.id == question)
-        orders = re.findall(r"order\d+", prompt.partition("It may repeat")[0]) or list(self.bank.payments)
+        asked = next(record for record in records if record.kind == "question" and record.id == question)
+        orders = re.findall(r"order\d+", f"{asked.tool} {asked.input}") or list(self.bank.payments)
         approved = self.rng.random() < 0.5
         await answers.answer(self.world, RUN, question, approved, by="user", reason=None, redactor=Redactor())
         if getattr(self.program, "once", None):

@@ -20,6 +20,7 @@ from agentbook.durable.calls.named.step_functions import StepCall
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.provenance import Provenance
 from agentbook.durable.calls.step_roles import WithRole
+from agentbook.durable.journal.approval_requests import ApprovalRequest
 from agentbook.durable.journal.records import Answer, Role
 from agentbook.durable.journal.redaction import LocalRedactor
 
@@ -179,9 +180,9 @@ class SessionSteps:
     async def record(self, name: str, value: T) -> T:
         return await self.safe_step(name, returning(value), operation="")
 
-    async def ask(self, id_: str, prompt: str, schema: object, **approval: Any) -> Answer:
+    async def ask(self, id_: str, prompt: str | ApprovalRequest, schema: object) -> Answer:
         """Wait for the answer to a question. If the caller holds the run, prompt its user meanwhile."""
-        ask = partial(self.run.waits.ask, id_, prompt, schema, raw=True, **approval)
+        ask = partial(self.run.waits.ask, id_, prompt, schema, raw=True)
         if self.block is None:
             return cast("Answer", await ask())
         return cast("Answer", await self._waits.wait(self.block.handle, id_, partial(self.on_run_loop, ask)))

@@ -12,6 +12,7 @@ from typing import NamedTuple, Protocol
 from agentbook.durable.calls.gate import AskApproval, Decision, Interceptor, NewCall, NewStep, refuse_new_call
 from agentbook.durable.calls.reuse_ports import CodePort, CopiesPort
 from agentbook.durable.journal.fenced_writer import Writer
+from agentbook.durable.journal.records import ApprovalReason
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
 from agentbook.models.messages import FINAL_ANSWER
@@ -67,7 +68,7 @@ def ask_before_each(call: NewCall) -> Decision | None:
         return None
     if isinstance(call, NewStep) and call.role is not None and call.role.kind != "tool":
         return None
-    return AskApproval("The run stops before each call.")
+    return AskApproval((ApprovalReason(kind="stepping"),))
 
 
 class Interceptors:

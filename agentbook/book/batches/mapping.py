@@ -39,7 +39,6 @@ from agentbook.book.starting import Starter, check_initial_values, check_startab
 from agentbook.book.tries import supersede
 from agentbook.book.waiting.enclosing_runs import wait_for_run
 from agentbook.durable.calls.named.other_runs import admit_run, leave_calling_code
-from agentbook.durable.journal.approval_requests import call_in
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs import control
@@ -394,4 +393,4 @@ async def _wanted(connection: Connection, run: RunSnapshot) -> str:
     if not asked_by(run):
         return ""
     items = [item async for item in waiting_in(connection, run) if item.prompt]
-    return " and ".join(call_in(item.prompt) if item.kind == "approval" else f"to ask: {item.prompt}" for item in items)
+    return " and ".join(item.call if item.kind == "approval" else f"to ask: {item.prompt}" for item in items)

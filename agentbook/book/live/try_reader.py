@@ -24,7 +24,6 @@ from agentbook.history.exchanges import Exchanges, by_message, counterpart
 from agentbook.history.stored_calls import read_histories
 from agentbook.jetstream.client.connection import Connection
 from agentbook.reuse.earlier_runs import load_calls
-from agentbook.reuse.tries import already_called
 from agentbook.reuse.try_ledger import Ledger, code_of
 from agentbook.views import words
 from agentbook.views.run_head import AT_WORK
@@ -228,7 +227,7 @@ class _Comparer:
             key = key_of_approval(call.key)
             if call.status != "open" or key is None or not isinstance(question, Question):
                 continue
-            if not question.may_replace or question.input is None:
+            if not question.may_replace or not question.takes_result:
                 continue
             arguments = _arguments(codec.plain(question.input))
             # Since the question was asked, an effect may have been dismissed, or matched by another call.
@@ -243,7 +242,7 @@ class _Comparer:
                 if key not in held or len(changes) <= len(held[key].changes):
                     maker = words.maker(effect.source, self._run.run)
                     result = _result_of(earlier) if len(candidates) == 1 else None
-                    held[key] = ArgumentDifference(earlier.name, maker, already_called(effect.label), changes, result)
+                    held[key] = ArgumentDifference(earlier.name, maker, changes, result)
         return held
 
 

@@ -65,7 +65,9 @@ def _approval_fields(call: Call, question: Question) -> Fields:
     fields: Fields = {"kind": "approval", "key": key}
     if call.end and isinstance(call.end.record, Answer):
         fields["status"] = verdict(call.end.record.value)
-    if question.repeats:  # the prompt quotes the earlier calls that this one may repeat
+    if question.tool:
+        fields["input"] = {"tool": question.tool, "arguments": call.input}
+    elif question.repeats:  # the prompt quotes the earlier calls that this one may repeat
         fields["input"] = None
     return fields
 

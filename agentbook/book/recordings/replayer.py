@@ -22,6 +22,7 @@ from agentbook.base.errors import ConfigError, NotRecorded, ReplayMismatch
 from agentbook.base.settings import Settings
 from agentbook.book import LoadedRun
 from agentbook.book.recordings.recorded_model import RecordedModel
+from agentbook.durable.journal.approval_requests import prompt_of
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.payloads import filled
 from agentbook.durable.journal.reader import read_journal
@@ -294,7 +295,7 @@ def _describe(record: Record) -> str:
         case Commit():
             return f"an end by {record.action}"
         case Question():
-            return f"the question {clipped(record.prompt, _SHOWN)!r}"
+            return f"the question {clipped(prompt_of(record), _SHOWN)!r}"
         case Timer():
             return f"the timer {record.name!r}"
         case _:

@@ -18,7 +18,7 @@ from agentbook.book.reading.outcome import summary, until
 from agentbook.book.runtime.core import Core
 from agentbook.book.waiting.front_end import KernelCell, Terminal, one_prompt_at_a_time
 from agentbook.book.waiting.waiting_reasons import for_this_book
-from agentbook.durable.journal.approval_requests import call_in, subject_of_approval
+from agentbook.durable.journal.approval_requests import subject_of_approval
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.drivers import asked_by
 from agentbook.durable.runs.pending import ASKING, Waiting, waiting_in
@@ -140,7 +140,7 @@ async def _prompt(core: Core, item: Waiting, front_end: Terminal | KernelCell) -
     prompt = "Your answer: "
     if item.kind == "approval":
         choices = "y, all (for the rest of this run), n" if item.runs_code else "y, n"
-        prompt = f"Approve {sentence(redacted(call_in(item.prompt)), 80)}? [{choices}, or n REASON] "
+        prompt = f"Approve {sentence(redacted(item.call), 80)}? [{choices}, or n REASON] "
     while front_end.can_prompt:
         line = await front_end.read_line(PREFIX + prompt)
         try:

@@ -14,6 +14,7 @@ from datetime import datetime
 from agentbook.base.errors import HaltSignal, Paused, QuestionPending, ResumeHalt, Sleeping
 from agentbook.base.halt_messages import DETAIL, describe_unknown, handle_code, how_to_resolve
 from agentbook.base.ids import root_of
+from agentbook.durable.journal.approval_requests import ApprovalRequest
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.records import BusyKey, Pause, Wait, timestamp
 from agentbook.durable.journal.unknown_outcomes import pause_for
@@ -30,8 +31,7 @@ class Hold:
         until: when to try again, by `Writer.clock`.
         reason: what the call waits for. Views print it after "waiting for". It is stored, so redact it.
         signals: the questions, halts or sleeps that the run pauses for. They take precedence over `until`.
-        needs_approval: True if the caller of a step must first ask the user, who is shown `reason`.
-        may_replace: as in the `Question` of that approval.
+        approval: the approval for which the caller of a step must first ask the user.
         error: what a step raises in place of `signals` where the run cannot pause.
         busy_key: the effect key that another call is using. The engine resumes a halted run when the key changes.
     """
@@ -39,15 +39,14 @@ class Hold:
     until: datetime | None = None
     reason: str = ""
     signals: tuple[Paused, ...] = ()
-    needs_approval: bool = False
-    may_replace: tuple[str, ...] | None = None
+    approval: ApprovalRequest | None = None
     error: Exception | None = None
     busy_key: BusyKey | None = None
 
     @property
     def is_over(self) -> bool:
         """True if there is nothing to wait for."""
-        return self.until is None and not self.signals and not self.needs_approval
+        return self.until is None and not self.signals and self.approval is None
 
     def as_signals(self, run: str) -> tuple[Paused, ...]:
         """Return the signals with which `run` pauses."""

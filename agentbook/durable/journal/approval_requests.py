@@ -1,9 +1,9 @@
-"""Approval requests in the journal: their ids, their prompts, and the meaning of their answers.
+"""Approval requests in the journal: their ids, their fields, their text, and the meaning of their answers.
 
 An approval is a question with the id ``approve:{key}`` and a digest of the tool name and exact arguments, so approving
 one call never approves another. Its answer is true, false, ``{"arguments": changes}`` or ``{"value": result}``. An
-intent holds the approved arguments, and is matched by the requested ones. `durable/calls/positional/approvals.py` asks
-for approvals.
+intent holds the approved arguments, and is matched by the requested ones. `durable/calls/approval_decision.py`
+decides whether a call asks. The question stores the tool, the arguments and the reasons, and no text.
 
 A tool that runs code has two more rules, which `decide_code_call` applies on every route. The answer
 ``{"for_run": true}`` is also a **permission** for the tool's later calls in this journal. An interrupted call needs a
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import lru_cache
 from typing import Literal, NamedTuple, cast
 
@@ -23,8 +23,10 @@ from pydantic import JsonValue
 from agentbook.base import codec
 from agentbook.base.mixed_scripts import mixed_words
 from agentbook.base.value_lines import code_lines, escape_invisible, has_lines, lines_of
+from agentbook.durable.journal.approval_reasons import outranks_permission, reason_text, repeated_keys
 from agentbook.durable.journal.fold import Facts
-from agentbook.durable.journal.records import Answer, Question, ToolIntent
+from agentbook.durable.journal.payloads import is_blob
+from agentbook.durable.journal.records import Answer, ApprovalReason, Question, ToolIntent
 
 APPROVAL_PREFIX = "approve:"
 APPROVAL_SCHEMA: JsonValue = {"type": "boolean"}
@@ -34,23 +36,52 @@ BY_RULE = "the tool's rule"
 SUPPLIED = "supplied"
 """The `Call.source` of a call that did not run, because the user supplied its result instead of an approval."""
 
-MIXED_SCRIPTS = "Warning: a word in mixed scripts can imitate another: "
-"""The start of the line that `with_warning` adds to a prompt."""
-
 FOR_RUN: JsonValue = {"for_run": True}
 """The answer that approves a call, and permits its tool for the rest of the run."""
-
-INTERRUPTED = "It was interrupted, so its code may have partly run. Effects outside the run's state may repeat."
-"""The reason of a restart approval."""
 
 _AGAIN = "·again-"
 _RESTART = re.compile(rf"{_AGAIN}\d+\Z")
 
 _LINE = 200
-_LONG_QUESTION = " run with these arguments?"
-_NAME = r'[^\s"=.\[(),]+|"(?:[^"\\]|\\.)*"'
-_PATH = re.compile(rf"(?:{_NAME})(?:\.(?:{_NAME})|\[\d+\])*=")
-_PATH_PART = re.compile(rf"\[(\d+)\]|({_NAME})")
+_LABEL = 300
+
+
+class ApprovalRequest(NamedTuple):
+    """The approval that a call asks for. The fields are as in `Question`, and `input` is serialized."""
+
+    tool: str
+    input: JsonValue
+    unsafe: bool = False
+    runs_code: bool = False
+    yes_or_no: bool = False
+    parameters: JsonValue = None
+    digest: str | None = None
+    reasons: tuple[ApprovalReason, ...] = ()
+    may_replace: tuple[str, ...] | None = None
+
+    def as_restart(self) -> ApprovalRequest:
+        """Return the restart approval of this call, which has been interrupted."""
+        reasons = (ApprovalReason(kind="interrupted"),)
+        return self._replace(runs_code=True, yes_or_no=True, parameters=None, reasons=reasons)
+
+    def question_fields(self) -> dict[str, object]:
+        """Return the fields of the `Question`. A record stores every field that is set, so defaults are left out."""
+        optional = {
+            "reasons": list(self.reasons),
+            "repeats": repeated_keys(self.reasons),
+            "unsafe": self.unsafe,
+            "yes_or_no": self.yes_or_no,
+            "digest": self.digest,
+            "code_tool": self.runs_code and self.tool,
+            "held": self.runs_code and outranks_permission(self.reasons),
+        }
+        fields: dict[str, object] = {"tool": self.tool, "input": self.input}
+        fields |= {name: value for name, value in optional.items() if value}
+        if self.parameters is not None:
+            fields["parameters"] = self.parameters
+        if self.may_replace is not None:
+            fields["may_replace"] = list(self.may_replace)
+        return fields
 
 
 def approval_id(key: str) -> str:
@@ -192,7 +223,7 @@ def approval_prompt(name: str, value: JsonValue, reason: str = "") -> str:
     details = [reason] if reason else []
     code = value.get("code") if isinstance(value, dict) else None
     if len(question) > _LINE or (isinstance(code, str) and "\n" in code):
-        question = f"May {name}{_LONG_QUESTION}"
+        question = f"May {name} run with these arguments?"
         details += argument_lines(value)
     elif reason and len(reason) <= _LINE:
         question = f"{question} ({reason})"
@@ -200,133 +231,63 @@ def approval_prompt(name: str, value: JsonValue, reason: str = "") -> str:
     return "\n  ".join(map(escape_invisible, [question, *details]))
 
 
+def prompt_of(question: Question) -> str:
+    """Return the text of any question. That of an approval says what was known when it was requested."""
+    if not question.tool:
+        return question.prompt
+    if is_blob(question.input):  # it has not been loaded
+        return escape_invisible(f"May {question.tool} run?")
+    return approval_prompt(question.tool, arguments_of(question), reason_text(question.tool, question.reasons))
+
+
+def arguments_of(question: Question) -> JsonValue:
+    """Return the arguments of an approval as plain JSON. Long values come last, so that they hide no short one."""
+    return _long_last(codec.plain(question.input))
+
+
+def _long_last(value: JsonValue) -> JsonValue:
+    if isinstance(value, list):
+        return [_long_last(item) for item in value]
+    if not isinstance(value, dict) or not _is_long(value):
+        return value
+    names = sorted(value, key=lambda name: _is_long(value[name]))
+    return {name: _long_last(value[name]) for name in names}
+
+
+def _is_long(value: JsonValue) -> bool:
+    return len(json.dumps(value, ensure_ascii=False)) > _LINE
+
+
+def by_name(value: JsonValue) -> dict[str, JsonValue]:
+    """Return a call's plain input as named arguments."""
+    if isinstance(value, dict):
+        return value
+    return {} if value is None else {"input": value}
+
+
 @lru_cache(maxsize=32)  # live views poll the pending approvals
-def with_warning(prompt: str) -> str:
-    """Return a recorded `approval_prompt` as the user sees it: a last line names any words that mix scripts.
+def mixed_script_warning(prompt: str) -> str:
+    """Return the line that names the words of an approval that mix scripts, or "".
 
     The line is not recorded. It depends on the version of Unicode, and must not quote a part of a redacted secret.
     """
     words = {word.text: word for word in mixed_words(prompt)}
     if not words:
+        return ""
+    return f"Warning: a word in mixed scripts can imitate another: {', '.join(map(str, words.values()))}"
+
+
+def approval_text(name: str, value: JsonValue, reason: str = "", *, runs_code: bool = False) -> str:
+    """Return an approval for a terminal. A call that is long or runs code has a line for each field."""
+    prompt = approval_prompt(name, value, reason)
+    arguments = by_name(value)
+    if not (runs_code or "\n" in prompt or has_lines(arguments)):
         return prompt
-    return f"{prompt}\n  {MIXED_SCRIPTS}{', '.join(map(str, words.values()))}"
-
-
-def without_warning(prompt: str) -> str:
-    recorded, _, last = prompt.rpartition("\n  ")
-    return recorded if last.startswith(MIXED_SCRIPTS) else prompt
-
-
-class ApprovalPrompt(NamedTuple):
-    """The parts of an `approval_prompt`. `reason` and `warning` may be empty."""
-
-    name: str
-    arguments: dict[str, JsonValue]
-    reason: str
-    warning: str
-
-
-@lru_cache(maxsize=32)  # live views poll the pending approvals
-def read_prompt(prompt: str) -> ApprovalPrompt | None:
-    """Split a prompt into its parts. Views use the prompt, because it is the one form that every approval records.
-
-    Return None unless every character is accounted for, as when redaction has replaced a part of an escape.
-    """
-    recorded = without_warning(prompt)
-    warning = prompt.removeprefix(recorded).strip()
-    question, *details = recorded.removeprefix("May ").split("\n  ")
-    try:
-        if question.endswith(_LONG_QUESTION) and "(" not in question:
-            name = question.removesuffix(_LONG_QUESTION)
-            reason = details.pop(0) if details and not _PATH.match(details[0]) else ""
-            return ApprovalPrompt(name, read_arguments(details), reason, warning)
-        name, _, rest = question.partition("(")
-        lines: list[str] = []
-        while not rest.startswith(") run?"):
-            _, _, end = _read_argument(rest)
-            lines.append(rest[:end])
-            rest = rest[end:].removeprefix(", ")
-        reason = " ".join([rest.removeprefix(") run?").removeprefix(" (").removesuffix(")"), *details])
-        return ApprovalPrompt(name, read_arguments(lines), reason.strip(), warning)
-    except ValueError:
-        return None
-
-
-_Path = tuple[str | int, ...]
-
-
-def read_arguments(lines: Sequence[str]) -> dict[str, JsonValue]:
-    """Reverse `argument_lines`. Raise `ValueError` if the result would not show all that the lines do."""
-    members: list[tuple[_Path, JsonValue]] = []
-    for line in lines:
-        path, value, end = _read_argument(line)
-        if end < len(line):
-            raise ValueError("text follows the value")
-        members.append((path, value))
-    return cast("dict[str, JsonValue]", _nested(members))
-
-
-def _read_argument(text: str) -> tuple[_Path, JsonValue, int]:
-    """Read ``path=value`` at the start of `text`, and return where it ends."""
-    found = _PATH.match(text)
-    if found is None:
-        raise ValueError("expected an argument")
-    path: list[str | int] = []
-    for index, name in _PATH_PART.findall(found[0]):
-        if index:
-            path.append(int(index))
-        else:
-            path.append(json.loads(name) if name.startswith('"') else name)
-    value, end = json.JSONDecoder(object_pairs_hook=_unique).raw_decode(text, found.end())
-    return tuple(path), value, end
-
-
-def _unique(members: list[tuple[str, JsonValue]]) -> JsonValue:
-    by_name = dict(members)
-    if len(by_name) < len(members):
-        raise ValueError("redaction has made two names equal")
-    return by_name
-
-
-def _nested(members: Sequence[tuple[_Path, JsonValue]]) -> JsonValue:
-    if len(members) == 1 and not members[0][0]:
-        return members[0][1]
-    groups: dict[str | int, list[tuple[_Path, JsonValue]]] = {}
-    for path, value in members:
-        if not path:
-            raise ValueError("two values have the same path")
-        groups.setdefault(path[0], []).append((path[1:], value))
-    if groups and groups.keys() == set(range(len(groups))):
-        return [_nested(groups[index]) for index in range(len(groups))]
-    return _unique([(str(name), _nested(group)) for name, group in groups.items()])
-
-
-def prompt_text(prompt: str, *, runs_code: bool = False) -> str:
-    """Return a prompt for a terminal. A call that is long or runs code has a line for each field."""
-    request = read_prompt(prompt)
-    if request is None or not (runs_code or "\n" in without_warning(prompt) or has_lines(request.arguments)):
-        return prompt
-    reason = f" ({request.reason})" if request.reason else ""
-    fields = lines_of(request.arguments, exact=True) if request.arguments else ()
+    question = f"May {name} run? ({reason})" if reason else f"May {name} run?"
+    fields = lines_of(arguments, exact=True) if arguments else ()
     if runs_code:
-        fields = code_lines(request.arguments)
-    return "\n  ".join(filter(None, [f"May {request.name} run?{reason}", *fields, request.warning]))
-
-
-def call_in(prompt: str) -> str:
-    """Return the call that an `approval_prompt` asks about, as ``name(argument=value)``."""
-    question, *details = prompt.split("\n  ")
-    short = re.match(r"May (.*\)) run\?", question)
-    if short:
-        return short[1]
-    name = question.removeprefix("May ").removesuffix(_LONG_QUESTION)
-    arguments = ", ".join(line for line in details if re.match(r"[^ =]+=", line))
-    return f"{name}({arguments})"
-
-
-def name_in(prompt: str) -> str:
-    """Return the name of the tool or step that an `approval_prompt` asks about."""
-    return call_in(prompt).partition("(")[0]
+        fields = code_lines(arguments)
+    return "\n  ".join([escape_invisible(question), *fields])
 
 
 def argument_lines(value: JsonValue) -> list[str]:
@@ -338,6 +299,12 @@ def argument_lines(value: JsonValue) -> list[str]:
 
 def call_text(name: str, value: JsonValue) -> str:
     return f"{name}({', '.join(f'{key}={_json(item)}' for key, item in _arguments(value))})"
+
+
+def call_label(name: str, value: JsonValue) -> str:
+    """Return a `call_text` that is short enough for a sentence."""
+    text = call_text(name, value)
+    return text if len(text) <= _LABEL else f"{text[:_LABEL]}…"
 
 
 def _arguments(value: JsonValue) -> list[tuple[str, JsonValue]]:

@@ -51,9 +51,12 @@ async def spill(connection: Connection, run: str, data: bytes, what: str) -> byt
     if len(data) <= limit:
         return data
     fields = cast("Json", from_json(data))
-    if fields["kind"] == "question":  # its prompt is a string, which cannot hold a reference
-        fields["content"] = fields["prompt"]
-        fields["prompt"] = "(This question is stored as a large value.)"
+    if fields["kind"] == "question":  # its prompt and its reasons have types that cannot hold a reference
+        if "tool" in fields:
+            fields["content"] = fields.pop("reasons", [])
+        else:
+            fields["content"] = fields["prompt"]
+            fields["prompt"] = "(This question is stored as a large value.)"
     sizes = {name: len(to_json(fields[name])) for name in FIELDS if name in fields}
     for name in sorted(sizes, key=lambda name: -sizes[name]):
         if len(data) <= limit:
@@ -158,5 +161,5 @@ def filled_from(values: Mapping[str, bytes], record: R) -> R:
         else:
             fields[name] = value
     if record.kind == "question":
-        fields["prompt"] = fields.pop("content")
+        fields["reasons" if record.tool else "prompt"] = fields.pop("content")
     return cast("R", from_fields(fields, record.seq))

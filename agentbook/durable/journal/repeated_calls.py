@@ -15,10 +15,11 @@ from pydantic import JsonValue
 from agentbook.base import codec
 from agentbook.base.errors import ResumeHalt
 from agentbook.base.ids import AGENT_STEP
-from agentbook.durable.journal.approval_requests import call_text, verdict
+from agentbook.durable.journal.approval_reasons import KnownOutcome
+from agentbook.durable.journal.approval_requests import call_label, verdict
 from agentbook.durable.journal.fold import Fold, NamedStep, PastCall, tool_calls_in
 from agentbook.durable.journal.reader import FoldCache, read_fold, read_journal
-from agentbook.durable.journal.records import Replay, ToolIntent
+from agentbook.durable.journal.records import ApprovalReason, NamedCall, Replay, ToolIntent
 from agentbook.durable.journal.replay_by_position import was_requested
 from agentbook.durable.journal.unknown_outcomes import Call, Halted, start_of, started_calls, unpaused_halt
 from agentbook.jetstream.client.connection import Connection
@@ -51,13 +52,11 @@ class EarlierCall(NamedTuple):
         return Halted(self.call, self.call.why_unknown, self.intent and self.intent.input)
 
     @property
-    def warning(self) -> str:
-        """What the approval of a call that may repeat this one says about it."""
+    def as_reason(self) -> ApprovalReason:
+        """The reason of the approval of a call that may repeat this one."""
         assert self.intent is not None, "only a tool call is repeated"
-        text = f"It may repeat {call_text(self.intent.name, self.intent.input)},"
-        if self.status == "unknown":
-            return f"{text} whose outcome is unknown. Check whether that call took effect, and resolve it."
-        return f"{text} which took effect. The model has not seen its result."
+        call = NamedCall(id=self.key, label=call_label(self.intent.name, self.intent.input))
+        return ApprovalReason(kind="unknown_call" if self.status == "unknown" else "unseen_call", calls=[call])
 
     def as_halt(self, book: str) -> ResumeHalt:
         return unpaused_halt(self.halted, book=book)
@@ -128,6 +127,19 @@ async def earlier_calls(connection: Connection, root: Fold, live: Mapping[str, F
     settled = {key for key, seq in approved if seq < root.answered}
     remaining = [item for item in found if item.status == "unknown" or item.key not in settled]
     return sorted(remaining, key=lambda item: start_of(item.call).seq)
+
+
+def known_outcome(fold: Fold, key: str) -> KnownOutcome | None:
+    """Return what a journal knows now about one of its earlier calls, or None if that settles nothing."""
+    newest = {call.key: call for call in started_calls(fold)}
+    call = newest.get(key) or fold.facts.by_key(key)
+    if call is None:
+        return None
+    has_returned = call.happened if isinstance(call, PastCall) else call.value is not None
+    outcome = call.resolution and call.resolution.outcome
+    if has_returned or outcome == "happened":
+        return "happened"
+    return "no_effect" if outcome in ("did_not_happen", "failed") else None
 
 
 def _calls_in(fold: Fold, unmatched: Iterable[PastCall], *, is_live: bool, is_replaced: bool) -> Iterator[EarlierCall]:

@@ -31,7 +31,14 @@ from pydantic import JsonValue
 from agentbook.base import codec
 from agentbook.base.errors import ReplayMismatch
 from agentbook.base.ids import call_key, call_position
-from agentbook.durable.journal.approval_requests import approval_digest, approval_id, approvals_under, denial, denial_of
+from agentbook.durable.journal.approval_requests import (
+    approval_digest,
+    approval_id,
+    approvals_under,
+    denial,
+    denial_of,
+    prompt_of,
+)
 from agentbook.durable.journal.fold import Fold, PastCall
 from agentbook.durable.journal.records import (
     Answer,
@@ -261,7 +268,7 @@ def _decide_unrecorded(
     question = past.facts.questions.get(approval_id(key))
     # An approval or denial applies to the arguments that the user has seen, and to no others.
     if question is not None and question.digest != approval_digest(name, value):
-        recorded = f"an approval request: {question.prompt}"
+        recorded = f"an approval request: {prompt_of(question)}"
         raise _mismatch(past, attempt, position, recorded, _rendered(name, value))
     denied = denial(past.facts, key, name, value)
     return RunNow(key) if denied is None else DeniedCall(key, denied, None)

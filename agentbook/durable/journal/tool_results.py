@@ -127,6 +127,8 @@ def denial_text(answer: Answer) -> str:
     text = f"{answer.by or 'the user'} denied it"
     if answer.reason:
         text += f": {answer.reason}"
+    elif answer.stopped:  # an older version has stored a reason, and a replay must give the model the same text
+        text = f"{answer.by or 'the user'} stopped the answer instead of approving it"
     if is_restart(answer.id):
         text = f"the call was interrupted, so its code may have partly run. It was not run again, because {text}"
     return shortened(text)

@@ -25,12 +25,6 @@ from agentbook.jetstream.client.streams import ACCESS, ensure
 BOOK = "book"
 """The item whose mark stands for all others."""
 
-FOREIGN_PERMISSION = (
-    "This book is a copy, so the permission that came with it does not count. If you trust its author, call "
-    "book.trust() before you approve: the run's pickles and modules need that too."
-)
-"""The reason of an approval that a permission would have replaced in the original book."""
-
 _MODULE_SUFFIXES = (".py", ".pyw", ".pyc", ".so", ".pyd", "/entry_points.txt", "/matplotlibrc")
 """In the working directory, such a file takes the place of a library, or tells a library what to import."""
 

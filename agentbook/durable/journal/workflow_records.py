@@ -7,15 +7,16 @@ once, and a repeated request returns the existing record. Steps are executed in 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import asynccontextmanager
-from typing import NamedTuple, cast
+from typing import cast
 
 from pydantic import JsonValue
 
 from agentbook.base.codec.exceptions import error_from_stored, stand_in_advice
 from agentbook.base.errors import JournalError
 from agentbook.base.failpoints import failpoint
+from agentbook.durable.journal.approval_requests import ApprovalRequest
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.fenced_writer import Before, Writer
 from agentbook.durable.journal.fold import Facts
@@ -42,20 +43,6 @@ _FEW_ERRORS = 16
 
 Metadata = Mapping[str, object]
 """Record fields that describe a step or question: its name in the code, arguments, task and observed errors."""
-
-
-class Editable(NamedTuple):
-    """The fields of a `Question` that let an approval supply the call's result, or change its arguments."""
-
-    input: JsonValue
-    parameters: JsonValue
-
-
-class CodeApproval(NamedTuple):
-    """The fields of a `Question` about a call that runs code."""
-
-    code_tool: str
-    held: bool
 
 
 class NamedRecords:
@@ -199,18 +186,12 @@ class NamedRecords:
     async def put_question(
         self,
         id: str,  # noqa: A002 - the record's word
-        prompt: str,
+        asked: str | ApprovalRequest,
         schema: JsonValue,
         *,
-        digest: str | None = None,
         metadata: Metadata | None = None,
-        repeats: Sequence[str] = (),
-        may_replace: Sequence[str] | None = None,
-        editable: Editable | None = None,
-        code: CodeApproval | None = None,
-        unsafe: bool = False,
     ) -> Question:
-        """Return the recorded question, or record this one. For an approval, `digest` is the digest of the call."""
+        """Return the recorded question, or record this one. `asked` is its prompt, or the call to approve."""
         # A question from the run's code is always written to completion, so it cannot be pending. Checking for a
         # pending record would cost the question its place in the write order.
         lock = self._exclusive() if metadata is None else self._lock
@@ -218,14 +199,8 @@ class NamedRecords:
             existing = self.facts.questions.get(id)
             if existing is not None:
                 return existing
-            fields: dict[str, object] = {"id": id, "prompt": prompt, "schema": schema, **(metadata or {})}
-            fields |= _present(
-                digest=digest, repeats=list(repeats) or None, may_replace=may_replace, unsafe=unsafe or None
-            )
-            if editable is not None:
-                fields |= editable._asdict()
-            if code is not None:
-                fields |= code._asdict()
+            content = {"prompt": asked} if isinstance(asked, str) else asked.question_fields()
+            fields = {"id": id, **content, "schema": schema, **(metadata or {})}
             return await self.writer.append(Question.model_validate(fields), what=f"the question {id}")
 
     async def store_answer(

@@ -269,7 +269,7 @@ def _amendment_error(asked: Question, amendment: Amendment, redactor: Redactor) 
         if asked.code_tool is None:
             return "only a tool that runs code can be allowed for the rest of the run. Approve this call alone."
         return ""
-    if asked.input is None:
+    if not asked.takes_result:
         return "it has started before, or is not a journaled tool call or step. Approve it as it is, or deny it."
     if amendment.field == "value":
         return ""

@@ -138,10 +138,15 @@ async def fold_of(connection: Connection, run: RunSnapshot) -> Fold:
 
 async def facts_asking(connection: Connection, run: RunSnapshot, question: str) -> Facts:
     """Return the facts of the run that asks a question: `run` itself, or one of its sub-agents."""
-    asking = run_of(question.removeprefix(APPROVAL_PREFIX))
-    if asking.startswith(f"{run.run}~"):
-        return (await look_at_fold(connection, asking, AGENT_STEP, None)).facts
-    return (await fold_of(connection, run)).facts
+    return (await fold_with(connection, run, question.removeprefix(APPROVAL_PREFIX))).facts
+
+
+async def fold_with(connection: Connection, run: RunSnapshot, key: str) -> Fold:
+    """Return the fold of the run that has made the call `key`: `run` itself, or one of its sub-agents."""
+    caller = run_of(key)
+    if caller.startswith(f"{run.run}~"):
+        return await look_at_fold(connection, caller, AGENT_STEP, None)
+    return await fold_of(connection, run)
 
 
 async def last_record(connection: Connection, run: str, step: str) -> Record | None:

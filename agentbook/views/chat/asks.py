@@ -5,6 +5,7 @@ The first element is the title. The arguments follow in their exact form, becaus
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping
 from dataclasses import replace
@@ -14,8 +15,10 @@ from itertools import islice
 
 from pydantic import JsonValue
 
-from agentbook.base.value_lines import lines_of
-from agentbook.durable.journal.approval_requests import approval_id, read_prompt, without_warning
+from agentbook.base.value_lines import escape_invisible, lines_of
+from agentbook.durable.journal.approval_reasons import reason_text
+from agentbook.durable.journal.approval_requests import approval_id, arguments_of, by_name
+from agentbook.durable.journal.records import Question
 from agentbook.history.positions import without_approval
 from agentbook.history.run_history import History
 from agentbook.views import values
@@ -29,21 +32,29 @@ _LINES = 100
 _TITLE = '<div class="ab-asked">'
 
 
+def approval(
+    tool: str, arguments: Mapping[str, JsonValue], reason: str, *, unsafe: bool = False, runs_code: bool = False
+) -> str:
+    """Render an approval in full."""
+    shown = _title(_question(tool), unsafe) + _reason(reason)
+    if arguments:
+        shown += _arguments(json.dumps(arguments), runs_code)
+    return shown
+
+
+def stored_approval(prompt: str, *, unsafe: bool = False) -> str:
+    """Render an approval of which an older version has stored only the text."""
+    title, *lines = prompt.split("\n  ")
+    return _title(title, unsafe) + "".join(map(_reason, lines))
+
+
+def _question(tool: str) -> str:
+    return f"May {escape_invisible(tool)} run?"
+
+
 @lru_cache(maxsize=32)  # live views poll the pending approvals
-def approval(prompt: str, *, unsafe: bool = False, runs_code: bool = False, known_reason: str = "") -> str:
-    """Render an approval's prompt in full, except for a `known_reason`, which the caller shows in its own way."""
-    request = read_prompt(prompt)
-    recorded = without_warning(prompt)
-    if request is None:
-        title, *lines = recorded.split("\n  ")
-        shown = _title(title, unsafe)
-        shown += "".join(map(_reason, lines))
-    else:
-        shown = _title(f"May {request.name} run?", unsafe)
-        shown += _reason(request.reason.removeprefix(known_reason).strip())
-        if request.arguments:
-            shown += values.exact(request.arguments, runs_code=runs_code)
-    return shown + warning(prompt.removeprefix(recorded).strip())
+def _arguments(as_json: str, runs_code: bool) -> str:
+    return values.exact(json.loads(as_json), runs_code=runs_code)
 
 
 def _reason(text: str) -> str:
@@ -54,14 +65,13 @@ def warning(text: str) -> str:
     return f'<div class="ab-reason ab-warning">{escape(text)}</div>' if text else ""
 
 
-def earlier_approval(prompt: str, *, runs_code: bool) -> str | None:
+def earlier_approval(question: Question) -> str:
     """Render an approval in the conversation. Its reason and arguments are folded, because it has been decided."""
-    request = read_prompt(prompt)
-    if request is None:
-        return None
-    title = values.marked(f"May {request.name} run?")
-    arguments = values.exact(request.arguments, values.SAVED, runs_code=runs_code)
-    return f'<details class="ab-disclosure"><summary>{title}</summary>{_reason(request.reason)}{arguments}</details>'
+    title = values.marked(_question(question.tool))
+    reason = _reason(reason_text(question.tool, question.reasons))
+    runs_code = question.code_tool is not None
+    arguments = values.exact(by_name(arguments_of(question)), values.SAVED, runs_code=runs_code)
+    return f'<details class="ab-disclosure"><summary>{title}</summary>{reason}{arguments}</details>'
 
 
 def about_call(ask: Ask, fields: Mapping[str, JsonValue]) -> Ask:

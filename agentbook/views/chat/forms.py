@@ -10,7 +10,7 @@ from pydantic import JsonValue
 
 from agentbook.base import codec
 from agentbook.base.value_lines import escape_invisible, has_lines, is_visible
-from agentbook.durable.journal.approval_requests import argument_lines, call_text
+from agentbook.durable.journal.approval_requests import approval_prompt, argument_lines, call_text
 from agentbook.views.untrusted_text import sentence, visible
 
 LONGEST = 50_000
@@ -82,19 +82,20 @@ def _object(value: JsonValue) -> dict[str, JsonValue]:
     return value if isinstance(value, dict) else {}
 
 
-def held_call(prompt: str, arguments: JsonValue, original: JsonValue, routine: str) -> Pieces:
-    """Rephrase the prompt of a fork's approval, and mark the arguments that differ from the `original` call's.
+def held_call(name: str, arguments: JsonValue, original: JsonValue, other_reasons: str) -> Pieces:
+    """Word the approval of a fork's call, and mark the arguments that differ from the `original` call's.
 
-    Return nothing if the call does not fit on one line. Every reason in the prompt is kept, except the `routine` one.
+    Return nothing if the call and the `other_reasons`, besides the fork, do not fit on one line.
     """
-    if "\n" in prompt or not isinstance(arguments, dict) or has_lines(arguments):
-        return ()
-    name, found, reason = prompt.removeprefix("May ").partition(f"{call_text('', arguments)} run?")
-    if not found:
+    if (
+        not isinstance(arguments, dict)
+        or has_lines(arguments)
+        or "\n" in approval_prompt(name, arguments, other_reasons)
+    ):
         return ()
     was = original if isinstance(original, dict) else arguments
     differing = [key for key in was | arguments if not codec.equal(was.get(key), arguments.get(key))]
-    pieces = [("The fork wants to call ", "b"), (f"{name}(", "code")]
+    pieces = [("The fork wants to call ", "b"), (f"{escape_invisible(name)}(", "code")]
     for at, (key, value) in enumerate(arguments.items()):
         if at > 0:
             pieces.append((", ", "code"))
@@ -104,6 +105,5 @@ def held_call(prompt: str, arguments: JsonValue, original: JsonValue, routine: s
     before = {key: was[key] for key in differing if key in was}
     if before:
         pieces += [("The original had ", ""), (visible(call_text("", before)[1:-1], 300), "del"), (". ", "")]
-    other_reasons = reason.strip()[1:-1].replace(routine, "").strip()
     ending = f"This call has not run. {other_reasons}".strip()
     return (*pieces, (ending, ""))

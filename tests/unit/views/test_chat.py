@@ -169,7 +169,7 @@ def test_an_approval_that_was_granted_unchanged_is_only_in_the_timeline(value) -
     story = Story()
     story.claim("kernel 1", "aaaa")
     id_ = "approve:order-42.agent.0.1"
-    story.add(Question.model_validate({"id": id_, "prompt": "May pay(cents=1) run?", "schema": {}}))
+    story.add(Question(id=id_, tool="pay", input={"cents": 1}, schema={}))
     assert "May pay" in str(build(story.records, FACTS))
 
     story.add(Answer(id=id_, value=value, by="ann"))

@@ -35,8 +35,6 @@ from agentbook.durable.calls.named.questions_and_sleeps import (
 )
 from agentbook.durable.calls.named.step_functions import (
     StepCall,
-    editable,
-    named_arguments,
 )
 from agentbook.durable.calls.named.step_matching import take_back
 from agentbook.durable.calls.named.step_tasks import StepOutcome
@@ -48,7 +46,7 @@ from agentbook.durable.calls.replay.code_execution import (
     execution_of,
 )
 from agentbook.durable.calls.replay.code_tasks import CodeTask, logical_time, running_steps
-from agentbook.durable.journal.approval_requests import approval_id, approval_prompt
+from agentbook.durable.journal.approval_requests import ApprovalRequest, approval_id
 from agentbook.durable.journal.records import Answer, Mismatch, StepAbandoned
 from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.durable.journal.workflow_records import Metadata
@@ -277,8 +275,8 @@ class StepRunner:
 
     async def _wait_out(self, call: StepCall, hold: Hold) -> None:
         """Wait until a held step should be tried again. Raise if the code can neither pause nor wait in place."""
-        if hold.needs_approval:
-            await self._ask_approval(call, hold)
+        if hold.approval is not None:
+            await self._ask_approval(call, hold.approval)
             return
         if hold.is_over:
             return
@@ -312,21 +310,12 @@ class StepRunner:
             notify(log, notice)
         await self._services.clock.wait_until(until)
 
-    async def _ask_approval(self, call: StepCall, hold: Hold) -> None:
-        """Wait until the user has approved or denied a step."""
-        name = call.name_for_user(self._services.prefix)
-        self._checks.not_inside("a step that needs an approval, such as", name)
-        prompt = approval_prompt(name, named_arguments(call, self._journal.writer.redactor), hold.reason)
+    async def _ask_approval(self, call: StepCall, request: ApprovalRequest) -> None:
+        """Wait until the user has approved or denied a step. The answer holds only for the step's present digest."""
+        self._checks.not_inside("a step that needs an approval, such as", request.tool)
         id_ = approval_id(step_key(self._place.run, self._place.step, call.name))
-        offer = editable(call, self._journal.writer.redactor)
-        unsafe = call.replay == "unsafe"
-        asking = self._waits.ask(
-            id_, prompt, bool, raw=True, step=call, editable=offer, unsafe=unsafe, may_replace=hold.may_replace
-        )
-        answer = cast("Answer", await asking)
-        # The prompt omits captured values. If they have changed since the answer, the step is held again.
-        if self._steps.facts.questions[answer.id].digest == call.digest:
-            self._steps.decisions[call.name, call.digest] = answer
+        answer = await self._waits.ask(id_, request, bool, raw=True, step=call)
+        self._steps.decisions[call.name, call.digest] = cast("Answer", answer)
 
     async def refuse(self, mismatch: StepMismatch, caller: CodeTask) -> None:
         """Halt the run for a call that the gate has refused. Raise `mismatch` if the code cannot be suspended."""

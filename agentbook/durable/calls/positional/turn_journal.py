@@ -50,6 +50,7 @@ from agentbook.durable.calls.replay.replay_check import ReplayCheck
 from agentbook.durable.calls.run_services import AgentsPort
 from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall, ToolOutcome, prepare_for_handler
 from agentbook.durable.journal import replay_by_position
+from agentbook.durable.journal.approval_reasons import reason_text
 from agentbook.durable.journal.checkpoints import copied
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Fold
@@ -214,7 +215,8 @@ class TurnJournal:
         """Admit a call that cannot wait for an approval. Return the outcome to use, or None to execute the call."""
         decision = await self.admit(call, replay)
         if isinstance(decision, gate.AskApproval):
-            raise JournalError(f"{call.name!r} was not started: it cannot wait for an approval ({decision.reason}).")
+            why = reason_text(call.name, decision.reasons)
+            raise JournalError(f"{call.name!r} was not started: it cannot wait for an approval ({why}).")
         return decision if isinstance(decision, gate.Use) else None
 
     @library

@@ -86,7 +86,7 @@ class Host:
         while not (await asyncio.wait([working], timeout=0.02))[0]:
             for item in await asyncio.to_thread(fork.pending, 0):
                 assert item.kind == "approval", item
-                asked.append(item.prompt.removeprefix("May ").partition("(")[0])
+                asked.append(item.tool)
                 (fork.approve if approve else fork.deny)(item.subject)
         return fork, working.exception() or working.result(), asked
 

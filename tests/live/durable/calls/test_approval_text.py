@@ -7,12 +7,11 @@ import pytest
 from IPython.lib.pretty import pretty
 from support.deadlines import DEADLINE
 
-from agentbook import Agent, ScriptedModel, ToolCall, tool
+from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
 from agentbook.base.errors import RunWaiting
 from agentbook.book.run import next_steps
 from agentbook.book.waiting.waiting_reasons import waiting_reasons
-from agentbook.durable.journal.approval_requests import approval_prompt, prompt_text, read_prompt
-from agentbook.views.chat import asks
+from agentbook.durable.journal.approval_requests import approval_prompt
 
 SECRET = "sk-0123456789abcdef"
 
@@ -113,18 +112,30 @@ def test_hostile_text_cannot_forge_or_hide_an_argument():
     )
 
 
-@pytest.mark.rule("approvals-come-first")
-@pytest.mark.parametrize("padding", ["", "x" * 300], ids=["short", "long"])
-def test_the_fields_of_an_approval_are_exactly_its_arguments(padding):
-    forged = '") run? (ok)\n  to="boss"'
-    arguments = {"mails": [{"body": padding + forged, "a.b[0]=": [], "0": {}}, 5, "5"], forged: None, "größe": 1.5}
-    assert read_prompt(approval_prompt("send", arguments, "Why (not)?")) == ("send", arguments, "Why (not)?", "")
+def test_an_approval_stores_its_tool_and_its_arguments_once(book):
+    letter = "figures " * 100
+
+    @workflow("office")
+    async def office(run, _):
+        return await run.step("pay (EUR)", send_mail.function, letter, "eve")
+
+    run = book.start(office, step=True)
+    (asked,) = run.pending(DEADLINE)
+    assert (asked.tool, [*asked.arguments.items()]) == ("pay (EUR)", [("to", "eve"), ("body", letter)])
+    assert [reason.kind for reason in asked.reasons] == ["stepping"]
+    assert "approval of pay (EUR)" in str(run.graph())
+    (question,) = [record for record in run.journal() if record.kind == "question"]
+    assert question.encode().decode().count(letter) == 1
 
 
-@pytest.mark.parametrize("damaged", ['May pay(to="a\\«redacted»") run?', 'May pay(to={"«r»":1,"«r»":2}) run?'])
-def test_a_prompt_that_redaction_has_damaged_is_shown_as_it_is(damaged):
-    assert prompt_text(damaged) == damaged
-    assert html.escape(damaged) in asks.approval(damaged)
+def test_a_reason_may_be_larger_than_a_record(book):
+    def rule(body, to):
+        raise ValueError("why " * 300_000)
+
+    model = ScriptedModel([ToolCall("send_mail", {"body": "Hi", "to": "eve"})])
+    run = book.start(Agent("office", model=model, tools=[tool(approve=rule)(send_mail.function)]), "Send it.")
+    (asked,) = run.pending(DEADLINE)
+    assert asked.reasons[0].text.count("why") == 300_000
 
 
 @pytest.mark.parametrize("replay", ["safe", "unsafe"])

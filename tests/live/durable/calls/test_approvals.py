@@ -19,6 +19,7 @@ from agentbook.base.errors import (
 )
 from agentbook.durable.calls.journal_services import JournalServices
 from agentbook.durable.calls.tool_call_types import SubmittedAnswer
+from agentbook.durable.journal.approval_requests import prompt_of
 from agentbook.durable.journal.records import Answer, Pause, Question, ToolIntent, ToolResult
 
 
@@ -61,7 +62,7 @@ def test_a_call_runs_only_after_approval_and_the_approver_is_recorded(book):
     run = book.start(charges.agent(500), run_id="r")
     assert waiting(run) == ["approve:r.agent.0.1"]
     (question,) = of(run, Question)
-    assert question.prompt == "May charge(cents=500) run?"
+    assert (question.tool, question.input, question.prompt) == ("charge", {"cents": 500}, "")
     assert question.schema_ == {"type": "boolean"}
     assert (charges.made, of(run, ToolIntent)) == ([], [])
     run.approve("r.agent.0.1", by="ada")
@@ -138,7 +139,7 @@ def test_a_rule_that_raises_or_returns_no_bool_requires_an_approval(book, rule, 
     charges = Charges(rule)
     run = book.start(charges.agent(1), run_id="r")
     waiting(run)
-    assert says in of(run, Question)[0].prompt
+    assert says in prompt_of(of(run, Question)[0])
     run.approve("r.agent.0.1")
     run.wait()
     assert charges.made == [1]
@@ -347,7 +348,7 @@ def test_a_handler_may_ask_for_approval_of_one_call(book):
 
     run = book.start(sends, run_id="r")
     assert waiting(run) == ["approve:r.main.0.0"]
-    assert of(run, Question)[0].prompt == 'May send(to="ada") run?'
+    assert prompt_of(of(run, Question)[0]) == 'May send(to="ada") run?'
     run.approve("r.main.0.0")
     assert run.wait() == "sent"
     assert run.check()

@@ -15,6 +15,7 @@ from agentbook.base.errors import JournalError, OutcomeUnknown, RunHalted, ToolE
 from agentbook.durable.calls.gate import AskApproval, Halt, Use, WaitForReplay
 from agentbook.durable.calls.journal_services import JournalServices
 from agentbook.durable.calls.reconcilers import did_not_happen, happened
+from agentbook.durable.journal.records import ApprovalReason
 
 
 class Target:
@@ -156,19 +157,19 @@ def test_a_halt_holds_although_the_code_catches_it(book, intercept):
 
 
 def test_a_tool_call_waits_for_the_approval_that_an_interceptor_asks_for(book, intercept):
-    intercept("target", AskApproval("this is an experiment"))
+    intercept("target", AskApproval((ApprovalReason(kind="stepping"),)))
     target = Target(book)
     run = target.agent_tool()
     assert len(run.pending(DEADLINE)) == 1
     (question,) = [record for record in run.journal() if record.kind == "question"]
-    assert (target.executed, "this is an experiment" in question.prompt) == (0, True)
+    assert (target.executed, question.reasons[0].kind) == (0, "stepping")
     run.approve(question.id)
     assert run.wait() == "executed"
 
 
 @pytest.mark.rule("every-call-passes-the-gate")
 def test_a_model_request_that_would_need_an_approval_is_not_sent(book, intercept):
-    intercept("target", AskApproval("this is an experiment"))
+    intercept("target", AskApproval((ApprovalReason(kind="stepping"),)))
     target = Target(book)
     with pytest.raises(RunHalted, match="cannot wait for an approval"):
         target.agent_model().wait()

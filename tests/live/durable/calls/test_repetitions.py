@@ -75,6 +75,28 @@ def fails_once(first, then):
     return retried
 
 
+@pytest.mark.parametrize("in_sub_agent", [False, True])
+@pytest.mark.parametrize(
+    ("resolution", "says", "may_repeat"),
+    [
+        ({"value": "refunded"}, "It may repeat refund(order=1), which took effect.", True),
+        ({"did_not_happen": True}, "The earlier refund(order=1) had no effect.", False),
+        ({"error": "declined"}, "The earlier refund(order=1) had no effect.", False),
+    ],
+    ids=["happened", "did not happen", "failed"],
+)
+def test_an_approval_is_worded_from_what_is_known_now(book, in_sub_agent, resolution, says, may_repeat):
+    agent = clerk([Bank().tool()], refund(1), refund(2))
+    if in_sub_agent:
+        agent = clerk([sub_agent("clerk", "Refunds.", agent)], ToolCall("clerk", {"input": "Go."}), name="boss")
+    run = book.start(agent, "Go.")
+    asked = approval_of(run)
+    assert asked.may_repeat
+    run.resolve(asked.unknown[0].subject, **resolution)
+    asked = approval_of(run)
+    assert (says in asked.text, "unknown" in asked.text, asked.may_repeat) == (True, False, may_repeat)
+
+
 @pytest.mark.rule("an-unknown-outcome-is-not-repeated-silently")
 def test_a_later_reply_needs_an_approval_that_shows_the_unknown_call(book):
     bank = Bank()

@@ -1,0 +1,134 @@
+"""The words for the reasons of an approval.
+
+The journal stores only facts, as `ApprovalReason`. They are worded each time they are shown, because more may be known
+by then: the user may have resolved the call that this one may repeat.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Literal, NamedTuple
+
+from agentbook.base.notices import first_few
+from agentbook.base.value_lines import escape_invisible
+from agentbook.durable.journal.records import ApprovalReason, NamedCall, ReasonKind
+
+KnownOutcome = Literal["happened", "no_effect"]
+"""What has become known about an earlier call of the same run. Only a resolution shows that it had no effect."""
+
+OF_THIS_RUN: tuple[ReasonKind, ...] = ("unknown_call", "unseen_call", "earlier_execution")
+"""The reasons that name earlier calls of the same run tree, by their keys."""
+
+_MAY_REPEAT: tuple[ReasonKind, ...] = (*OF_THIS_RUN, "earlier_try", "purged_try", "fork", "interrupted")
+
+_OF_THE_TOOL: tuple[ReasonKind, ...] = (
+    "note",
+    "rule_raised",
+    "rule_returned",
+    "foreign_permission",
+    "changed_read",
+    "missed_steer",
+)
+
+_MOST_SHOWN = 5
+
+_SENTENCES: dict[ReasonKind, str] = {
+    "note": "{detail}",
+    "rule_raised": "Its approval rule raised {detail}",
+    "rule_returned": "Its approval rule returned {detail}; expected True or False",
+    "foreign_permission": (
+        "This book is a copy, so the permission that came with it does not count. If you trust its author, call "
+        "book.trust() before you approve: the run's pickles and modules need that too."
+    ),
+    "interrupted": "It was interrupted, so its code may have partly run. Effects outside the run's state may repeat.",
+    "unknown_call": (
+        "It may repeat {calls}, whose outcome is unknown. Check whether that call took effect, and resolve it."
+    ),
+    "unseen_call": "It may repeat {calls}, which took effect. The model has not seen its result.",
+    "earlier_execution": "It may repeat an earlier execution's {calls}.",
+    "changed_read": "A read has returned something else since the last answer.",
+    "missed_steer": "An earlier execution took the steer {detail} at a call of steers() that this one has not reached.",
+    "earlier_try": "An earlier try has already called {calls}.",
+    "intervened_try": "An earlier try was steered, stopped or refused, and did not make this call.",
+    "purged_try": "An earlier try was purged, and may have made this call.",
+    "unedited_try": "An earlier try did not make this call, and no function or message was edited since.",
+    "pretended_before": "An earlier try pretended {tool}, and this one does not.",
+    "pretended_unseen": (
+        "The run pretends {detail}, but has not seen such a tool yet. Check that you did not mean {tool}."
+    ),
+    "fork": "This run is a fork, but the call would run for real.",
+    "library_operation": (
+        "The agent's library makes it, and it may have effects. To allow it each time, pass live=[{tool!r}]."
+    ),
+    "stepping": "The run stops before each call.",
+}
+
+
+class Reason(NamedTuple):
+    """A reason of an approval, as the user reads it.
+
+    Attributes:
+        kind: as in `ApprovalReason`, or ``no_effect`` for earlier calls that the user has found to be harmless.
+        text: one or two sentences, in which invisible characters are escaped.
+        calls: the earlier calls that it is about: keys for those of this run, and a `Call.source` for any other.
+    """
+
+    kind: ReasonKind | Literal["no_effect"]
+    text: str
+    calls: tuple[str, ...] = ()
+
+    @property
+    def may_repeat(self) -> bool:
+        """True if the call to approve may repeat an effect for this reason."""
+        return self.kind in _MAY_REPEAT
+
+
+def worded(tool: str, reasons: Iterable[ApprovalReason], known: Mapping[str, KnownOutcome]) -> Iterator[Reason]:
+    """Word the reasons of an approval of `tool`. `known` has what is known now about earlier calls, by key."""
+    for reason in reasons:
+        harmless = [call for call in reason.calls if known.get(call.id) == "no_effect"]
+        others = [call for call in reason.calls if call not in harmless]
+        if others or not harmless:
+            kind = reason.kind
+            if kind == "unknown_call" and all(known.get(call.id) == "happened" for call in others):
+                kind = "unseen_call"
+            text = _SENTENCES[kind].format(tool=tool, detail=reason.detail, calls=_listed(others))
+            yield Reason(kind, escape_invisible(text), _ids(others))
+        if harmless:
+            text = f"The earlier {_listed(harmless)} had no effect."
+            yield Reason("no_effect", escape_invisible(text), _ids(harmless))
+
+
+def _listed(calls: Sequence[NamedCall]) -> str:
+    labels = dict.fromkeys(call.label for call in calls)
+    return first_few(list(labels), _MOST_SHOWN)
+
+
+def _ids(calls: Sequence[NamedCall]) -> tuple[str, ...]:
+    return tuple(call.id for call in calls)
+
+
+def reason_text(tool: str, reasons: Iterable[ApprovalReason]) -> str:
+    """Word reasons on one line, from what was known when the approval was requested."""
+    return " ".join(reason.text for reason in worded(tool, reasons, {}))
+
+
+def hint_for(tool: str, reasons: Iterable[ApprovalReason]) -> str:
+    """Return the advice on avoiding such an approval, or "". The option between its backticks is ready to copy."""
+    for reason in reasons:
+        if reason.pretend is not None:
+            option = escape_invisible(shlex.quote(f"{tool}={reason.pretend}"))
+            return f"To skip it while you tune, answer first, and then add `--pretend {option}` (in Python, pretend=)."
+    return ""
+
+
+def repeated_keys(reasons: Iterable[ApprovalReason]) -> list[str]:
+    """Return the keys of the calls of the same run tree that a call may repeat."""
+    keys = (call.id for reason in reasons if reason.kind in OF_THIS_RUN for call in reason.calls)
+    return list(dict.fromkeys(keys))
+
+
+def outranks_permission(reasons: Iterable[ApprovalReason]) -> bool:
+    """Return whether a call must ask for one of these reasons even if its tool is allowed for the rest of the run."""
+    return any(reason.kind not in _OF_THE_TOOL for reason in reasons)
