@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ast
+
 import pytest
 from support.widget_requests import answers, ask, chat
 
@@ -187,6 +189,22 @@ def test_the_first_cell_pretends_for_the_whole_conversation_and_no_other_cell_ca
 
     for options, text in (("--pretend mail=other", "c"), ("--keep --pretend mail=other", "a")):
         assert "was started without these pretended values" in turn(options, text).text
+
+
+def test_the_option_in_the_hint_of_an_approval_can_be_copied_as_it_is(kernel):
+    def turn(options, text):
+        return kernel.execute(f"%%turn hinted --run hinted -o run {options}\n{text}", cellId="hinted")
+
+    kernel.execute("mails.clear(); hinted = clerk_with('One.')")
+    first = """Bob's "$5" \\ é"""
+    turn("--wait", first)
+    turn("", "reworded")
+    kernel.execute("(held,) = run.pending(60); run.deny(held.subject); run.wait()")
+    option = ast.literal_eval(kernel.value("held.hint")).split("`")[1]
+
+    turn(f"--wait {option}", "reworded again")
+
+    assert ast.literal_eval(kernel.value("run.wait(), mails")) == (f"sent {first}", [first])
 
 
 @pytest.mark.rule("a-variable-follows-the-newest-try")

@@ -224,10 +224,10 @@ def test_keeping_the_earlier_call_returns_its_result_and_that_call_still_guards_
 
     for wording in "bc":
         run = book.start(agent(f"mail x + mail {wording}"), "go", cell="ask")
-        run.pending(DEADLINE)
+        (held,) = run.pending(DEADLINE)
         (ask,) = card(run).asks
         assert ask.keep
-        assert "--pretend mail=" in ask.html
+        assert """`--pretend 'mail="sent a"'`""" in held.hint
         book.core.service.call(act, run, {"type": "keep", "subject": ask.subject})
         assert run.wait(DEADLINE) == "sent x; sent a"
 

@@ -45,7 +45,7 @@ from agentbook import (
 )
 from agentbook.adapters.api import ToolPolicy
 from agentbook.durable.calls.call_policy import OPTIONS
-from agentbook.durable.calls.gate import Use
+from agentbook.durable.calls.gate import AskApproval, Use
 from agentbook.durable.journal.records import TERMINAL
 from agentbook.durable.runs.storage import note_remote_agent
 from agentbook.testing import audit
@@ -255,17 +255,21 @@ def in_loop(bank, pay):
 
 
 def on_journaled_tools(bank, options):
-    option, value = min(options.items())
-    by_name = {
-        "cache": {"cache": ["pay"], "read_only": ["pay"]},
-        "replay": {"safe": ["pay"]},
-        "read_only": {"read_only": ["pay"]},
-        "approve": {"approve": ["pay"]},
-        "state": {"state": ["pay"]},
-        "reconcile": {"reconcile": {"pay": value}},
-        "once": {"once": {"pay": value}},
-    }
-    return in_loop(bank, *journaled_tools([bank.pay], **by_name.get(option, options)))
+    def by_name(option, value):
+        return {
+            "cache": {"cache": ["pay"], "read_only": ["pay"]},
+            "replay": {"safe": ["pay"]},
+            "read_only": {"read_only": ["pay"]},
+            "approve": {"approve": ["pay"]},
+            "state": {"state": ["pay"]},
+            "reconcile": {"reconcile": {"pay": value}},
+            "once": {"once": {"pay": value}},
+        }.get(option, {option: value})
+
+    keywords = {}
+    for option, value in options.items():
+        keywords |= by_name(option, value)
+    return in_loop(bank, *journaled_tools([bank.pay], **keywords))
 
 
 def of_journaled_tools(bank, options):
@@ -274,7 +278,7 @@ def of_journaled_tools(bank, options):
 
 def on_mcp_tools(bank, options):
     if "once" in options:
-        options = {"once": {"pay": options["once"]}}
+        options = {**options, "once": {"pay": options["once"]}}
     url = bank.shop.read_only_mcp_url if "cache" in options else bank.shop.mcp_url
     return bank.book.start(clerk(bank, mcp_tools(url, **options)), "Pay.")
 
@@ -514,6 +518,28 @@ def test_an_option_applies_or_is_refused(shop, intercept, route, option):
     with pytest.raises(ConfigError, match=option):
         check(bank, start)
     assert bank.payments == 0
+
+
+@pytest.mark.parametrize(
+    ("route", "asker"),
+    [
+        *((route, "tool") for route in APPLIES if {"once", "approve"} <= APPLIES[route]),
+        *((route, "interceptor") for route in APPLIES if "once" in APPLIES[route]),
+    ],
+    ids=lambda value: getattr(value, "__name__", value),
+)
+def test_a_call_whose_effect_key_is_done_does_not_ask(shop, intercept, route, asker):
+    bank = Bank(shop)
+    settled(route(bank, {"once": "pay:{order}"})).wait()
+    options = {"once": "pay:{order}"}
+    if asker == "tool":
+        options["approve"] = True
+    else:
+        intercept("pay", AskApproval())
+
+    duplicate = settled(route(bank, options))
+
+    assert (duplicate.pending(), duplicate.wait(), bank.payments) == ([], "Done.", 1)
 
 
 @pytest.mark.parametrize("route", [of_agent, in_metadata, of_pydantic_ai, on_journaled_tools, of_journaled_tools])

@@ -129,11 +129,15 @@ def test_an_approval_stores_its_tool_and_its_arguments_once(book):
 
 
 def test_a_reason_may_be_larger_than_a_record(book):
-    def rule(body, to):
+    def rule():
         raise ValueError("why " * 300_000)
 
-    model = ScriptedModel([ToolCall("send_mail", {"body": "Hi", "to": "eve"})])
-    run = book.start(Agent("office", model=model, tools=[tool(approve=rule)(send_mail.function)]), "Send it.")
+    @tool(replay="unsafe", approve=rule)
+    def send() -> str:
+        return "sent"
+
+    model = ScriptedModel([ToolCall("send")])
+    run = book.start(Agent("office", model=model, tools=[send]), "Send it.")
     (asked,) = run.pending(DEADLINE)
     assert asked.reasons[0].text.count("why") == 300_000
 

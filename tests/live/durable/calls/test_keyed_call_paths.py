@@ -16,11 +16,13 @@ from agentbook import (
     ScriptedModel,
     Task,
     ToolCall,
+    ToolError,
     handler,
     sub_agent,
     tool,
     workflow,
 )
+from agentbook.durable.calls.gate import AskApproval
 from agentbook.testing import assert_replays
 
 pytestmark = [pytest.mark.anyio]
@@ -124,6 +126,21 @@ async def test_experiments_touch_a_key_only_with_a_live_call(book, pay, paid):
     assert report.cases[0].output == "receipt 1"
     assert run.fork(at=1, code=other, pretend={"pay": "pretended"}).wait() == "pretended"
     assert (book.start(other, "Pay.").wait(), paid) == ("receipt 2", [42, 43])
+
+
+def test_a_step_that_has_asked_follows_its_answer_although_its_key_is_done_since(book, intercept, pay, paid):
+    @workflow()
+    async def order(run, _):
+        with suppress(ToolError):
+            return await run.step("charge", pay, 42)
+        return "denied"
+
+    intercept("charge", AskApproval())
+    run = book.start(order)
+    (asked,) = run.pending(DEADLINE)
+    book.start(calling(pay), "Pay.").wait()
+    run.deny(asked.subject)
+    assert (run.wait(), paid) == ("denied", [42])
 
 
 def test_the_export_of_a_duplicate_replays(book, pay, paid, tmp_path):
