@@ -227,7 +227,7 @@ class HookRunner:
         item = replace(item, prompt=redact(item.prompt), cause=redact(item.cause))
         if item.tool:  # its text is made of these fields
             arguments = self._loops.redactor.value(item.arguments)
-            reasons = tuple(reason._replace(text=redact(reason.text)) for reason in item.reasons)
+            reasons = tuple(replace(reason, text=redact(reason.text)) for reason in item.reasons)
             item = replace(item, input=arguments, reasons=reasons, hint=redact(item.hint))
         return Notification(id_, run.shown_type, url, item)
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Literal, NamedTuple
+from dataclasses import dataclass
+from typing import Literal
 
 from agentbook.base.notices import first_few
 from agentbook.base.value_lines import escape_invisible
@@ -65,7 +66,8 @@ _SENTENCES: dict[ReasonKind, str] = {
 }
 
 
-class Reason(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Reason:
     """A reason of an approval, as the user reads it.
 
     Attributes:

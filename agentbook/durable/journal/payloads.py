@@ -161,5 +161,5 @@ def filled_from(values: Mapping[str, bytes], record: R) -> R:
         else:
             fields[name] = value
     if record.kind == "question":
-        fields["reasons" if record.tool else "prompt"] = fields.pop("content")
+        fields["reasons" if "tool" in fields else "prompt"] = fields.pop("content")
     return cast("R", from_fields(fields, record.seq))

@@ -79,8 +79,8 @@ def test_the_card_of_a_halted_workflow_shows_both_calls_and_settles_them(book, b
     run = changed_run(book, bank, "charge")
     first = halted(run)
     assert offered(first) == ["resume", "renamed", "added", "removed"]
-    assert all(part in first.lines for part in ("step: pay", "returned: receipt 1", "step: charge", "customer: bob"))
-    assert "token:" in first.lines
+    assert all(part in first.lines for part in ("step: pay", "returned: receipt 1", "step: charge", 'customer="bob"'))
+    assert "token=" in first.lines
     assert "very-secret" not in f"{run.chat}{run.journal()}"
     click(run, first, rulings[0])
     if rulings[1:]:

@@ -294,7 +294,8 @@ def test_an_open_approval_is_denied(book, kind):
     run = desk.start(book, "call wire", busy=0)
     assert run.pending(DEADLINE)
     run.stop()
-    assert (["denied" in text for text in desk.results_read_after(run)], desk.started) == ([True], [])
+    (told,) = desk.results_read_after(run)
+    assert ("stopped the answer instead of approving it" in told, desk.started) == (True, [])
 
 
 @pytest.mark.usefixtures("short_grace_period")

@@ -129,7 +129,7 @@ def test_an_approval_stores_its_tool_and_its_arguments_once(book):
 
 
 def test_a_reason_may_be_larger_than_a_record(book):
-    def rule():
+    def rule(_):
         raise ValueError("why " * 300_000)
 
     @tool(replay="unsafe", approve=rule)
