@@ -27,11 +27,6 @@ def is_effect(replay: Replay, *, read_only: bool, takes_key: bool) -> bool:
     return replay == "unsafe" or (takes_key and not read_only)
 
 
-def how_to_declare_read(tool: str) -> str:
-    """Return the hint for the approval of another library's safe tool."""
-    return f"If {tool} only reads, declare it read-only."
-
-
 class NewEffect(NamedTuple):
     """A call that the present code makes. `arguments` is a digest, and `key` is its ``once=`` key, if it has one."""
 

@@ -11,10 +11,9 @@ from agentbook.base.ids import call_key, child_id
 from agentbook.base.notices import first_few
 from agentbook.durable.calls.gate import AskApproval, NewCall, NewToolCall
 from agentbook.durable.journal.fenced_writer import Place
-from agentbook.durable.journal.records import Envelope
+from agentbook.durable.journal.records import ApprovalReason, Envelope
 
 _MOST_SHOWN = 5
-_INVENTED = "This run has pretended {names}. A pretended result is invented, and this real call may pass it on."
 
 
 class InventedResults:
@@ -43,7 +42,8 @@ def _question(names: Iterable[str]) -> AskApproval | None:
     pretended = sorted(set(names))
     if not pretended:
         return None
-    return AskApproval(_INVENTED.format(names=first_few(pretended, _MOST_SHOWN)), may_replace=())
+    reason = ApprovalReason(kind="invented_result", detail=first_few(pretended, _MOST_SHOWN))
+    return AskApproval((reason,), may_replace=())
 
 
 def _turn_of(place: Place | Envelope) -> str:

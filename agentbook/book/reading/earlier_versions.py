@@ -16,7 +16,7 @@ from pydantic import JsonValue
 from agentbook.base import codec
 from agentbook.base.errors import AgentbookError, OperationRejected
 from agentbook.base.ids import CELL_REQUEST, OPENING, run_of
-from agentbook.durable.journal.approval_requests import approval_id, kept_source, key_of_approval
+from agentbook.durable.journal.approval_requests import approval_id, by_name, kept_source, key_of_approval
 from agentbook.durable.journal.reader import RecentReads
 from agentbook.durable.journal.records import Question
 from agentbook.durable.runs import inputs, storage
@@ -169,17 +169,17 @@ def _message_of(call: Call, calls: Sequence[Call], as_try: Try) -> str:
 
 def _compare(asked: Question, effect: CallOfEarlierTry, call: Call, *, is_same_message: bool) -> _Candidate:
     maker = words.maker(effect.source, asked.run)
-    arguments = _by_name(call.input)
+    arguments = by_name(call.input)
     key = key_of_approval(asked.id) or ""
     is_same_place = effect.place == place_of(run_of(key), "tool", key)
-    likeness = _similarity(arguments, _by_name(codec.plain(asked.input))), is_same_place
+    likeness = _similarity(arguments, by_name(codec.plain(asked.input))), is_same_place
     refusal = _refusal(asked, effect, call, maker)
     version = EarlierVersion(effect.source, maker, arguments, not refusal, is_same_message)
     return _Candidate(version, call, likeness, refusal)
 
 
 def _refusal(asked: Question, effect: CallOfEarlierTry, call: Call, maker: str) -> str:
-    if asked.input is None:
+    if not asked.takes_result:
         return "it has started before, or is not a journaled tool call or step"
     if call.end is None or call.status != "completed" or effect.kind == "decision":
         return f"the call of {maker} has not returned a result"
@@ -188,12 +188,6 @@ def _refusal(asked: Question, effect: CallOfEarlierTry, call: Call, maker: str) 
     if effect.pretended:
         return f"a part of the call of {maker} was pretended"
     return ""
-
-
-def _by_name(value: JsonValue) -> dict[str, JsonValue]:
-    if isinstance(value, dict):
-        return value
-    return {} if value is None else {"input": value}
 
 
 def _similarity(before: Mapping[str, JsonValue], after: Mapping[str, JsonValue]) -> float:

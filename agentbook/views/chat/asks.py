@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import lru_cache
 from html import escape
@@ -16,8 +16,10 @@ from itertools import islice
 from pydantic import JsonValue
 
 from agentbook.base.notices import printable
-from agentbook.base.value_lines import lines_of
-from agentbook.durable.journal.approval_requests import approval_id, read_prompt, without_warning
+from agentbook.base.value_lines import escape_invisible, lines_of
+from agentbook.durable.journal.approval_reasons import reason_text
+from agentbook.durable.journal.approval_requests import approval_id, arguments_of, by_name
+from agentbook.durable.journal.records import Question
 from agentbook.durable.runs.pending import EarlierVersion, Waiting
 from agentbook.history.positions import without_approval
 from agentbook.history.run_history import History
@@ -35,16 +37,21 @@ _LINES = 100
 _TITLE = '<div class="ab-asked">'
 
 
-def approval(item: Waiting, *, reasons: Sequence[str] | None = None) -> str:
-    """Render the question, its reasons and the arguments. `reasons` replaces those of the item."""
+def approval(item: Waiting, *, has_difference: bool = False) -> str:
+    """Render the question, its reasons and the arguments. A `difference` replaces a reason that says no more."""
     if not item.tool:  # an older version has stored only the text
-        title, *lines = item.prompt.split("\n  ")
+        title, *lines = printable(item.prompt).split("\n  ")
         return _title(title, item.unsafe) + "".join(map(_reason, lines))
-    shown = _title(f"May {item.tool} run?", item.unsafe)
-    shown += _reason(" ".join(item.reasons if reasons is None else reasons))
+    compared = (item.earlier.source,) if item.earlier and has_difference else None
+    reasons = [reason.text for reason in item.reasons if reason.calls != compared]
+    shown = _title(_question(item.tool), item.unsafe) + _reason(" ".join(reasons))
     if item.arguments:
         shown += _arguments(json.dumps(item.arguments), runs_code=item.runs_code)
-    return shown + warning(item.prompt.removeprefix(without_warning(item.prompt)).strip())
+    return shown + warning(item.mixed_scripts)
+
+
+def _question(tool: str) -> str:
+    return f"May {escape_invisible(tool)} run?"
 
 
 @lru_cache(maxsize=32)  # live views poll the pending approvals
@@ -84,14 +91,13 @@ def warning(text: str) -> str:
     return f'<div class="ab-reason ab-warning">{escape(text)}</div>' if text else ""
 
 
-def earlier_approval(prompt: str, *, runs_code: bool) -> str | None:
+def earlier_approval(question: Question) -> str:
     """Render an approval in the conversation. Its reason and arguments are folded, because it has been decided."""
-    request = read_prompt(prompt)
-    if request is None:
-        return None
-    title = values.marked(f"May {request.name} run?")
-    arguments = values.exact(request.arguments, values.SAVED, runs_code=runs_code)
-    return f'<details class="ab-disclosure"><summary>{title}</summary>{_reason(request.reason)}{arguments}</details>'
+    title = values.marked(_question(question.tool))
+    reason = _reason(reason_text(question.tool, question.reasons))
+    runs_code = question.code_tool is not None
+    arguments = values.exact(by_name(arguments_of(question)), values.SAVED, runs_code=runs_code)
+    return f'<details class="ab-disclosure"><summary>{title}</summary>{reason}{arguments}</details>'
 
 
 def about_call(ask: Ask, fields: Mapping[str, JsonValue]) -> Ask:
