@@ -20,7 +20,7 @@ from agentbook.durable.calls.named.step_functions import StepCall
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.provenance import Provenance
 from agentbook.durable.calls.step_roles import WithRole
-from agentbook.durable.journal.approval_requests import ApprovalRequest
+from agentbook.durable.journal.approval_requests import CallToApprove
 from agentbook.durable.journal.records import Answer, Role
 from agentbook.durable.journal.redaction import LocalRedactor
 
@@ -180,7 +180,7 @@ class SessionSteps:
     async def record(self, name: str, value: T) -> T:
         return await self.safe_step(name, returning(value), operation="")
 
-    async def ask(self, id_: str, prompt: str | ApprovalRequest, schema: object) -> Answer:
+    async def ask(self, id_: str, prompt: str | CallToApprove, schema: object) -> Answer:
         """Wait for the answer to a question. If the caller holds the run, prompt its user meanwhile."""
         ask = partial(self.run.waits.ask, id_, prompt, schema, raw=True)
         if self.block is None:

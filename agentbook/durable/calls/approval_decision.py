@@ -9,12 +9,12 @@ from agentbook.durable.calls import effect_keys
 from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.gate import AskApproval
 from agentbook.durable.calls.journal_port import JournalPort
-from agentbook.durable.journal.approval_requests import ApprovalRequest, approval_id
+from agentbook.durable.journal.approval_requests import CallToApprove, approval_id
 
 
 async def decide_approval(
-    journal: JournalPort, key: str, call: ApprovalRequest, held: AskApproval, effect: Callable[[], Effect | None]
-) -> ApprovalRequest | effect_keys.Duplicate:
+    journal: JournalPort, key: str, call: CallToApprove, held: AskApproval, effect: Callable[[], Effect | None]
+) -> CallToApprove | effect_keys.Duplicate:
     """Return the approval to ask for or, if the call's effect key is done, the outcome that replaces the call.
 
     The caller must record that very outcome. If it started the call instead, a key that has just been released would

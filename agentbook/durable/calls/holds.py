@@ -14,7 +14,7 @@ from datetime import datetime
 from agentbook.base.errors import HaltSignal, Paused, QuestionPending, ResumeHalt, Sleeping
 from agentbook.base.halt_messages import DETAIL, describe_unknown, handle_code, how_to_resolve
 from agentbook.base.ids import root_of
-from agentbook.durable.journal.approval_requests import ApprovalRequest
+from agentbook.durable.journal.approval_requests import CallToApprove
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.records import BusyKey, Pause, Wait, timestamp
 from agentbook.durable.journal.unknown_outcomes import pause_for
@@ -39,7 +39,7 @@ class Hold:
     until: datetime | None = None
     reason: str = ""
     signals: tuple[Paused, ...] = ()
-    approval: ApprovalRequest | None = None
+    approval: CallToApprove | None = None
     error: Exception | None = None
     busy_key: BusyKey | None = None
 

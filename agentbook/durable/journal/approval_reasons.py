@@ -67,7 +67,7 @@ _SENTENCES: dict[ReasonKind, str] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Reason:
+class ShownReason:
     """A reason of an approval, as the user reads it.
 
     Attributes:
@@ -86,7 +86,7 @@ class Reason:
         return self.kind in _MAY_REPEAT
 
 
-def worded(tool: str, reasons: Iterable[ApprovalReason], known: Mapping[str, KnownOutcome]) -> Iterator[Reason]:
+def worded(tool: str, reasons: Iterable[ApprovalReason], known: Mapping[str, KnownOutcome]) -> Iterator[ShownReason]:
     """Word the reasons of an approval of `tool`. `known` has what is known now about earlier calls, by key."""
     for reason in reasons:
         harmless = [call for call in reason.calls if known.get(call.id) == "no_effect"]
@@ -96,10 +96,10 @@ def worded(tool: str, reasons: Iterable[ApprovalReason], known: Mapping[str, Kno
             if kind == "unknown_call" and all(known.get(call.id) == "happened" for call in others):
                 kind = "unseen_call"
             text = _SENTENCES[kind].format(tool=tool, detail=reason.detail, calls=_listed(others))
-            yield Reason(kind, escape_invisible(text), _ids(others))
+            yield ShownReason(kind, escape_invisible(text), _ids(others))
         if harmless:
             text = f"The earlier {_listed(harmless)} had no effect."
-            yield Reason("no_effect", escape_invisible(text), _ids(harmless))
+            yield ShownReason("no_effect", escape_invisible(text), _ids(harmless))
 
 
 def _listed(calls: Sequence[NamedCall]) -> str:

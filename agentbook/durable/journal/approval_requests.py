@@ -46,8 +46,8 @@ _LINE = 200
 _LABEL = 300
 
 
-class ApprovalRequest(NamedTuple):
-    """The approval that a call asks for. The fields are as in `Question`, and `input` is serialized."""
+class CallToApprove(NamedTuple):
+    """A call, and why it asks for an approval. The fields are as in `Question`, and `input` is serialized."""
 
     tool: str
     input: JsonValue
@@ -59,7 +59,7 @@ class ApprovalRequest(NamedTuple):
     reasons: tuple[ApprovalReason, ...] = ()
     may_replace: tuple[str, ...] | None = None
 
-    def as_restart(self) -> ApprovalRequest:
+    def as_restart(self) -> CallToApprove:
         """Return the restart approval of this call, which has been interrupted."""
         reasons = (ApprovalReason(kind="interrupted"),)
         return self._replace(runs_code=True, yes_or_no=True, parameters=None, reasons=reasons)

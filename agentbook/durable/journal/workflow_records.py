@@ -16,7 +16,7 @@ from pydantic import JsonValue
 from agentbook.base.codec.exceptions import error_from_stored, stand_in_advice
 from agentbook.base.errors import JournalError
 from agentbook.base.failpoints import failpoint
-from agentbook.durable.journal.approval_requests import ApprovalRequest
+from agentbook.durable.journal.approval_requests import CallToApprove
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.fenced_writer import Before, Writer
 from agentbook.durable.journal.fold import Facts
@@ -186,7 +186,7 @@ class NamedRecords:
     async def put_question(
         self,
         id: str,  # noqa: A002 - the record's word
-        asked: str | ApprovalRequest,
+        asked: str | CallToApprove,
         schema: JsonValue,
         *,
         metadata: Metadata | None = None,

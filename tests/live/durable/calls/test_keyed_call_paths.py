@@ -128,7 +128,7 @@ async def test_experiments_touch_a_key_only_with_a_live_call(book, pay, paid):
     assert (book.start(other, "Pay.").wait(), paid) == ("receipt 2", [42, 43])
 
 
-def test_a_step_that_has_asked_follows_its_answer_although_its_key_is_done_since(book, intercept, pay, paid):
+def test_a_step_that_has_asked_follows_its_answer_although_its_key_is_done_since(new_book, intercept, pay, paid):
     @workflow()
     async def order(run, _):
         with suppress(ToolError):
@@ -136,9 +136,12 @@ def test_a_step_that_has_asked_follows_its_answer_although_its_key_is_done_since
         return "denied"
 
     intercept("charge", AskApproval())
-    run = book.start(order)
-    (asked,) = run.pending(DEADLINE)
+    with new_book() as first:
+        (asked,) = first.start(order, run_id="r").pending(DEADLINE)
+    book = new_book()
     book.start(calling(pay), "Pay.").wait()
+    book.register(order)
+    run = book.get("r")
     run.deny(asked.subject)
     assert (run.wait(), paid) == ("denied", [42])
 
