@@ -26,7 +26,8 @@ from agentbook.durable.journal.effect_ledger import has_holder
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.consumer import Consumer, ConsumerSource
 from agentbook.durable.runs.drivers import needs_caller, waits_unannounced
-from agentbook.durable.runs.pending import ASKING, Waiting, pending_in
+from agentbook.durable.runs.pending import pending_in
+from agentbook.durable.runs.pending_items import ASKING, Waiting
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.stored_calls import with_positions
 from agentbook.jetstream.client.reading import Delivery

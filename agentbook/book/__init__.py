@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from agentbook.book.reading.export import LoadedRun, load
     from agentbook.book.reading.outcome import RunInfo, RunResult
     from agentbook.book.run import Run
-    from agentbook.durable.runs.pending import Waiting
+    from agentbook.durable.runs.pending_items import Waiting
 
 __all__ = ["Book", "Input", "LoadedRun", "Run", "RunInfo", "RunResult", "Waiting", "current", "load", "open"]
 

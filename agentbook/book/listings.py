@@ -20,7 +20,7 @@ from agentbook.book.reading.progress import reading_progress, reporting
 from agentbook.book.run import timelines_of
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.runs.filters import RunFilter
-from agentbook.durable.runs.pending import Waiting
+from agentbook.durable.runs.pending_items import Waiting
 from agentbook.durable.runs.run_index import Report, RunIndex, no_report
 from agentbook.durable.runs.snapshots import RunSnapshot, batch_of
 from agentbook.jetstream.client.connection import Connection

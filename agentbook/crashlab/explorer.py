@@ -37,7 +37,7 @@ from agentbook.crashlab.processes import HolderProcess, environment_variables, s
 from agentbook.crashlab.trial_worker import Job, log_file
 from agentbook.crashlab.trials import CallsByName, Exploration, Trial, progress
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.pending import Waiting
+from agentbook.durable.runs.pending_items import Waiting
 from agentbook.jetstream.client.connection import Connection
 from agentbook.models.model import current_answering
 from agentbook.views.untrusted_text import gist

@@ -29,7 +29,8 @@ from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.runs import inputs, storage
 from agentbook.durable.runs.budgets import Budget
 from agentbook.durable.runs.filters import RunFilter
-from agentbook.durable.runs.pending import AnswerName, PermittedAnswer, Waiting, list_pending, waiting_in
+from agentbook.durable.runs.pending import list_pending, waiting_in
+from agentbook.durable.runs.pending_items import AnswerName, PermittedAnswer, Waiting
 from agentbook.gateway import bodies
 from agentbook.gateway.bodies import InputState, JournalPage, Pending, RunPage, RunState
 from agentbook.jetstream.client.connection import Connection

@@ -20,7 +20,8 @@ from agentbook.durable.journal.reader import RecentReads, look_at_journal, read_
 from agentbook.durable.journal.records import Record
 from agentbook.durable.journal.saga_compensation import CallName, CallToUndo, RollbackSummary, report_of, summarize
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.pending import Waiting, by_position
+from agentbook.durable.runs.pending import by_position
+from agentbook.durable.runs.pending_items import Waiting
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.calls import Call
 from agentbook.history.positions import without_approval

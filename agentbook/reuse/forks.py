@@ -229,6 +229,9 @@ class ForkInterceptor(Copier):
             return AskApproval((_FOR_REAL, ApprovalReason(kind="library_operation")))
         return None if is_read else AskApproval((_FOR_REAL,))
 
+    def note_supplied(self, name: str) -> None:
+        self._progress.invented.note(self._writer.place, [name])
+
     def _question_about_invented(self, call: NewCall) -> AskApproval | None:
         """Hold an effect after a pretended call. A run without an original is unattended, so there `live` decides."""
         if call.approved or self._fork.of is None:

@@ -32,7 +32,7 @@ from agentbook.durable.calls.call_state import CallState
 from agentbook.durable.calls.named.saga import Saga
 from agentbook.durable.calls.tool_call_types import ToolOutcome
 from agentbook.durable.journal.records import CallReport, Envelope, Record
-from agentbook.durable.runs.pending import EarlierVersion, PermittedAnswer, Waiting
+from agentbook.durable.runs.pending_items import EarlierVersion, PermittedAnswer, Waiting
 from agentbook.history.model_requests import Request
 from agentbook.history.reply_formats import ProviderCall, Source
 from agentbook.notebook.magics import MAGICS

@@ -43,7 +43,8 @@ from agentbook.durable.journal.effect_ledger import count_releases
 from agentbook.durable.journal.error_locations import remember_user_line, warn
 from agentbook.durable.journal.fold import NamedStep
 from agentbook.durable.journal.records import Mismatch, Replay, timestamp
-from agentbook.durable.runs.pending import Waiting, with_mismatch
+from agentbook.durable.runs.pending import with_mismatch
+from agentbook.durable.runs.pending_items import Waiting
 from agentbook.history.stored_calls import advice_with_positions, show_positions
 from agentbook.reuse.forks import ForkScope, refuse_in_fork
 

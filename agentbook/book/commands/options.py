@@ -15,7 +15,7 @@ from pydantic_core import PydanticCustomError
 from agentbook.base.errors import ConfigError, UsageError
 from agentbook.book.commands.typed_answers import TypedText, json_or_text
 from agentbook.durable.runs.budgets import Budget
-from agentbook.durable.runs.pending import WaitingKind
+from agentbook.durable.runs.pending_items import WaitingKind
 from agentbook.reuse.forks import ForkChange
 
 ResumableStatus = Literal["running", "waiting", "halted", "rolling_back"]

@@ -14,7 +14,7 @@ from agentbook.book.commands.options import ResumeFilters
 from agentbook.book.commands.typed_answers import current_user, json_or_text
 from agentbook.book.reading.live_facts import items_of
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.pending import Waiting
+from agentbook.durable.runs.pending_items import Waiting
 from agentbook.views.chat.buttons import answer_in
 from agentbook.views.messages import Message
 

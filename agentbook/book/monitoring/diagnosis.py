@@ -11,7 +11,8 @@ import agentbook
 from agentbook.base.errors import JournalError
 from agentbook.book.reading.stuck_runs import Reason, why_stuck
 from agentbook.durable.runs.engine import DURABLE
-from agentbook.durable.runs.pending import ASKING, Waiting, pending_in
+from agentbook.durable.runs.pending import pending_in
+from agentbook.durable.runs.pending_items import ASKING, Waiting
 from agentbook.durable.runs.run_index import RunIndex, unfinished_runs
 from agentbook.durable.runs.snapshots import RunSnapshot, Status
 from agentbook.durable.runs.status_words import STOPPED

@@ -27,7 +27,8 @@ from agentbook.durable.journal.records import decode, model_in, paid_usage
 from agentbook.durable.runs.consumer import SERVER_ERRORS
 from agentbook.durable.runs.drivers import waits_unannounced
 from agentbook.durable.runs.liveness import Holder, ask_holder
-from agentbook.durable.runs.pending import ASKING, WaitingKind, pending_in
+from agentbook.durable.runs.pending import pending_in
+from agentbook.durable.runs.pending_items import ASKING, WaitingKind
 from agentbook.durable.runs.run_index import RunIndex
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection

@@ -20,7 +20,7 @@ from agentbook.durable.journal.approval_requests import approval_id, by_name, ke
 from agentbook.durable.journal.reader import RecentReads
 from agentbook.durable.journal.records import Question
 from agentbook.durable.runs import inputs, storage
-from agentbook.durable.runs.pending import EarlierVersion, Waiting
+from agentbook.durable.runs.pending_items import EarlierVersion, Waiting
 from agentbook.durable.runs.snapshots import RunSnapshot, Try
 from agentbook.history.calls import Call
 from agentbook.history.exchanges import is_follow_up

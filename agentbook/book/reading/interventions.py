@@ -13,7 +13,7 @@ from agentbook.base.ids import try_id, try_number
 from agentbook.book.reading.earlier_versions import with_earlier_versions
 from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.pending import Waiting
+from agentbook.durable.runs.pending_items import Waiting
 from agentbook.durable.runs.snapshots import Fork, RunSnapshot
 from agentbook.history.exchanges import by_message
 from agentbook.history.run_history import History

@@ -17,7 +17,8 @@ from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
 from agentbook.durable.runs.drivers import Driver, needs_caller
 from agentbook.durable.runs.liveness import Holder, Stalled, ask_holder, holding_of, missing_version, open_claim
-from agentbook.durable.runs.pending import Waiting, waiting_in
+from agentbook.durable.runs.pending import waiting_in
+from agentbook.durable.runs.pending_items import Waiting
 from agentbook.durable.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.durable.runs.timers import now_of
 from agentbook.jetstream.client.connection import Connection

@@ -24,7 +24,7 @@ from agentbook.durable.journal.fold import NamedStep
 from agentbook.durable.journal.records import StepRuling
 from agentbook.durable.journal.resolutions import StatedOutcome
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.pending import Waiting
+from agentbook.durable.runs.pending_items import Waiting
 from agentbook.durable.runs.snapshots import Origin
 from agentbook.durable.runs.timers import now_of
 

@@ -22,7 +22,8 @@ from agentbook.book.waiting.waiting_reasons import for_this_book
 from agentbook.durable.journal.approval_requests import subject_of_approval
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.drivers import asked_by
-from agentbook.durable.runs.pending import ASKING, MAY_REPEAT, AnswerName, Waiting, waiting_in
+from agentbook.durable.runs.pending import waiting_in
+from agentbook.durable.runs.pending_items import ASKING, MAY_REPEAT, AnswerName, Waiting
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.outages import be_patient
 from agentbook.views.untrusted_text import sentence

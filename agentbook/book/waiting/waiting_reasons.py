@@ -24,7 +24,7 @@ from agentbook.book.runtime.loop_thread import process_kind
 from agentbook.book.runtime.marimo_cells import waiting_cell
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.drivers import asked_by
-from agentbook.durable.runs.pending import ASKING
+from agentbook.durable.runs.pending_items import ASKING
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import parse
 from agentbook.jetstream.client.outages import be_patient

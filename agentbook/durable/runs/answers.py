@@ -33,9 +33,21 @@ from agentbook.durable.runs.dispatching import halts_of
 from agentbook.durable.runs.drivers import asked_by
 from agentbook.durable.runs.events import event_of
 from agentbook.durable.runs.inputs import StoredInput
-from agentbook.durable.runs.pending import questions_of
+from agentbook.durable.runs.pending import approval_item, questions_of
+from agentbook.durable.runs.pending_items import Waiting
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
+
+_YES_OR_NO = "The call has started before, or is not a journaled tool call or step."
+_AMENDMENTS = {
+    "for_run": ("approve_for_run", "Only a tool that runs code can be allowed for the rest of the run."),
+    "value": ("pretend", ""),
+    "arguments": (
+        "edit_arguments",
+        "Its arguments cannot be changed, because the code that runs or compensates it has its own copy of them.",
+    ),
+}
+"""For each field of an `Amendment`: the name of that answer, and why an approval may not permit it."""
 
 
 class Amendment(NamedTuple):
@@ -248,9 +260,7 @@ async def _check_answer(
         await inputs.close_question(connection, run.run, run.step_name, question)
         raise _too_late(run.run, question, asked.until)
     if amendment is not None:
-        fault = _amendment_error(asked, amendment, redactor)
-        if fault:
-            raise OperationRejected(f"Cannot approve call {key_of_approval(question)}: {fault}", "wrong_answer")
+        _check_amendment(approval_item(run, key_of_approval(question) or question, asked, {}), amendment, redactor)
         return
     fault = schemas.validation_error(value, asked.schema_)
     if fault:
@@ -271,23 +281,18 @@ def _not_asked(run: str, question: str, open_ids: list[str]) -> NotFound:
     return NotFound(f"Run {run} has not requested approval for {key!r}. {detail}")
 
 
-def _amendment_error(asked: Question, amendment: Amendment, redactor: Redactor) -> str:
-    """Return why an approval cannot take an amendment, or an empty string."""
-    if amendment.field == "for_run":
-        if asked.code_tool is None:
-            return "only a tool that runs code can be allowed for the rest of the run. Approve this call alone."
-        return ""
-    if not asked.takes_result:
-        return "it has started before, or is not a journaled tool call or step. Approve it as it is, or deny it."
-    if amendment.field == "value":
-        return ""
-    changes = cast("dict[str, JsonValue]", amendment.content)
-    schema = asked.parameters
-    if not isinstance(schema, dict) or not isinstance(asked.input, dict):
-        return (
-            "its arguments cannot be changed, because the code that runs or compensates it has its own copy of them. "
-            "Approve it as it is, supply its result with value=…, or deny it with a reason."
-        )
+def _check_amendment(item: Waiting, amendment: Amendment, redactor: Redactor) -> None:
+    name, why_not = _AMENDMENTS[amendment.field]
+    item.refuse_unless_permitted(name, why_not if item.takes_result or amendment.field == "for_run" else _YES_OR_NO)
+    if amendment.field == "arguments":
+        fault = _arguments_error(cast("dict[str, JsonValue]", amendment.content), item, redactor)
+        if fault:
+            raise OperationRejected(f"Cannot approve call {item.subject}: {fault}", "wrong_answer")
+
+
+def _arguments_error(changes: dict[str, JsonValue], item: Waiting, redactor: Redactor) -> str:
+    """Return why a call cannot run with these changes, or an empty string."""
+    schema = cast("dict[str, JsonValue]", item.parameters)
     unlisted = unlisted_fields(changes, schema)
     if unlisted:
         return f"cannot change {describe_unlisted(unlisted)}."

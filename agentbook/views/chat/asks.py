@@ -20,7 +20,7 @@ from agentbook.base.value_lines import escape_invisible, lines_of
 from agentbook.durable.journal.approval_reasons import reason_text
 from agentbook.durable.journal.approval_requests import approval_id, arguments_of, by_name
 from agentbook.durable.journal.records import Question
-from agentbook.durable.runs.pending import EarlierVersion, Waiting
+from agentbook.durable.runs.pending_items import EarlierVersion, Waiting
 from agentbook.history.positions import without_approval
 from agentbook.history.run_history import History
 from agentbook.views import values

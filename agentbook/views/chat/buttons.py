@@ -10,7 +10,7 @@ from typing import cast
 from pydantic import JsonValue
 
 from agentbook.base.codec import schemas
-from agentbook.durable.runs.pending import MAY_REPEAT, AnswerName, PermittedAnswer, Waiting
+from agentbook.durable.runs.pending_items import MAY_REPEAT, AnswerName, PermittedAnswer, Waiting
 from agentbook.views.chat.forms import argument_fields
 from agentbook.views.chat.types import Button, Form
 from agentbook.views.untrusted_text import visible

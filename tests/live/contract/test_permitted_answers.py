@@ -27,7 +27,7 @@ from agentbook.book.live.chat_actions import act
 from agentbook.book.live.presenters import RunViews
 from agentbook.book.waiting import prompts
 from agentbook.durable.runs import control, storage
-from agentbook.durable.runs.pending import AnswerName, WaitingKind
+from agentbook.durable.runs.pending_items import AnswerName, WaitingKind
 from agentbook.views.chat.buttons import message_for
 from agentbook.views.dashboard import RunQuery
 

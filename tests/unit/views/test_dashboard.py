@@ -12,7 +12,7 @@ from IPython.core.formatters import DisplayFormatter
 from agentbook.book.listings import RunList, WaitingList
 from agentbook.book.reading.outcome import RunInfo
 from agentbook.durable.journal.records import ErrorInfo, Wait
-from agentbook.durable.runs.pending import Waiting
+from agentbook.durable.runs.pending_items import Waiting
 from agentbook.durable.runs.snapshots import REPLACED, Final, RunSnapshot, StepSnapshot
 from agentbook.views import dashboard as messages
 from agentbook.views.dashboard import NO_RUNS, Dashboard, RunLine, RunQuery, dashboard, line_of, order

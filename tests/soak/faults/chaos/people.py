@@ -21,7 +21,8 @@ from agentbook.book import Run
 from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.journal.records import Claim, Record, StepAttempt, StepError, StepValue, ToolIntent, ToolResult
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.pending import Waiting, waiting_in
+from agentbook.durable.runs.pending import waiting_in
+from agentbook.durable.runs.pending_items import Waiting
 from agentbook.jetstream.client.streams import JOURNAL
 
 STUCK = 240.0
