@@ -28,6 +28,6 @@ if not TYPE_CHECKING:  # a type checker would accept any name
             ".reading.export": ["LoadedRun", "load"],
             ".reading.outcome": ["RunInfo", "RunResult"],
             ".run": ["Run"],
-            "agentbook.durable.runs.pending": ["Waiting"],
+            "agentbook.durable.runs.pending_items": ["Waiting"],
         },
     )

@@ -103,6 +103,16 @@ def test_a_pretended_call_of_a_sub_agent_makes_a_later_message_ask_in_another_pr
     assert INVENTED in settled(run)
 
 
+def test_a_result_that_answers_an_approval_is_invented_also_when_a_later_try_reuses_it(book, agent):
+    first = start(book, agent("mail a", "post x", approve=True, more=[post]))
+    first.approve(first.pending(DEADLINE)[0].subject, value="as if")
+    assert INVENTED in settled(first)
+
+    second = start(book, agent("mail a", "post y", approve=True, more=[post]))
+
+    assert (INVENTED in settled(second), logged("mail")) == (True, [])
+
+
 def test_an_agent_does_not_ask_about_a_call_of_the_same_reply(book):
     assert settled(start(book, planned_agent("mail a + post x", more=[post]), pretend=AS_IF)) == "as if; delivered x"
 
