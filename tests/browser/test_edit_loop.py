@@ -168,7 +168,7 @@ def test_a_try_is_compared_runs_a_call_again_and_lists_the_effects_of_others(ope
     page.run_cell("%%turn")
     expect(card.locator(".ab-difference")).to_contain_text("Try 3 has already called email, with other arguments:")
     look("held")
-    choose(card.get_by_role("button", name="Approve", exact=True))
+    choose(card.get_by_role("button", name="Approve (may repeat an effect)"))
     expect(card.locator(".ab-effect")).to_contain_text(['In try 3: email(to="bob")'])
     look("effects")
     press(card, "Dismiss")
