@@ -246,7 +246,7 @@ export class Card {
   keepFocus(focused) {
     const shown = (node) => this.root.contains(node) && !node.closest("[hidden]");
     if (shown(focused) && (focused !== this.defaultFocus || focused.value)) return;
-    const ask = /** @type {HTMLElement | null} */ (this.asks.root.firstChild);
+    const ask = /** @type {HTMLElement | null} */ (this.asks.root.querySelector(".ab-ask:not(.ab-ask-unknown)"));
     const next = [ask?.querySelector("input") ?? ask, this.box.field, this.log.root].find(shown);
     this.defaultFocus = ask ? undefined : next;
     next?.focus();

@@ -25,7 +25,6 @@ from agentbook.book.live.book_follower import LiveRuns
 from agentbook.book.live.chat_actions import act, act_on_book
 from agentbook.book.live.fork_actions import compare_with_other, edit_or_fork
 from agentbook.book.live.presenters import CardPresenter, DashboardPresenter, RunViews, Send
-from agentbook.book.live.rights import RIGHTS
 from agentbook.gateway.authorization import PUBLIC, MayRead, MayRun, TheBook, one_per_app, require
 from agentbook.gateway.bodies import JsonRoute, check_values
 from agentbook.gateway.problems import Refused, problem_of
@@ -37,6 +36,7 @@ from agentbook.views.chat import display as chat_display
 from agentbook.views.dashboard import RunQuery
 from agentbook.views.html import stylesheet
 from agentbook.views.messages import Message
+from agentbook.views.rights import RIGHTS
 from agentbook.views.untrusted_text import visible
 
 router = APIRouter(route_class=JsonRoute, include_in_schema=False)

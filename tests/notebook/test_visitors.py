@@ -12,8 +12,8 @@ from support.widget_requests import ask, chat
 
 import agentbook
 from agentbook.base.settings import Settings
-from agentbook.book.live.rights import WIDGET_RIGHTS
 from agentbook.jetstream.server import embedded
+from agentbook.views.rights import WIDGET_RIGHTS
 
 PACKAGE = Path(agentbook.__file__).parent
 SCRIPTS = PACKAGE.parent / "widgets"

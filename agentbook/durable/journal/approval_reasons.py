@@ -125,9 +125,7 @@ def hint_for(tool: str, reasons: Iterable[ApprovalReason]) -> str:
     for reason in reasons:
         if reason.pretend is not None:
             option = shlex.quote(f"{tool}={reason.pretend}")
-            hints.append(
-                f"To skip it while you tune, answer first, then add `--pretend {option}` (in Python, pretend=)."
-            )
+            hints.append(f"To skip it while you tune, add `--pretend {option}` (in Python, pretend=).")
         if reason.may_only_read:
             hints.append(f"If {tool} only reads, declare it read-only.")
     return escape_invisible(" ".join(dict.fromkeys(hints)))

@@ -13,6 +13,7 @@ from agentbook.base.codec import schemas
 from agentbook.durable.runs.pending_items import MAY_REPEAT, AnswerName, PermittedAnswer, Waiting
 from agentbook.views.chat.forms import argument_fields
 from agentbook.views.chat.types import Button, Form
+from agentbook.views.rights import RIGHTS
 from agentbook.views.untrusted_text import visible
 
 _CHOICES = 8
@@ -29,8 +30,7 @@ _FORMS: dict[AnswerName, Form] = {
 }
 
 
-def buttons(item: Waiting, rights: Mapping[str, str]) -> tuple[Button, ...]:
-    """Return the buttons for an item's answers. `rights` has the right that each type of message needs."""
+def buttons(item: Waiting) -> tuple[Button, ...]:
     found: list[Button] = []
     for answer in item.answers:
         message = message_for(answer.name)
@@ -43,7 +43,7 @@ def buttons(item: Waiting, rights: Mapping[str, str]) -> tuple[Button, ...]:
             is_default=answer.is_default,
             may_repeat=answer.may_repeat,
             is_further=_is_further(item, answer),
-            is_privileged=rights[message["type"]] == "run",
+            is_privileged=RIGHTS[message["type"]] == "run",
         )
         found += _for_question(button, item.schema) if answer.name == "answer" else [button]
     return tuple(found)
