@@ -37,7 +37,7 @@ _COMPARED = 100_000  # characters of an argument
 _unmatched = RecentReads[str, tuple[object, list[CallOfEarlierTry]]]()
 
 
-class _Candidate(NamedTuple):
+class _ComparedCall(NamedTuple):
     """An earlier call that a call to approve may stand for.
 
     Attributes:
@@ -90,7 +90,7 @@ async def answer_to_keep(connection: Connection, run: RunSnapshot, question: str
     return found.version.source, codec.Encoded(found.call.end and found.call.end.value)
 
 
-async def _earlier_call(connection: Connection, run: RunSnapshot, question: str) -> _Candidate | None:
+async def _earlier_call(connection: Connection, run: RunSnapshot, question: str) -> _ComparedCall | None:
     """Choose the earlier call with which an open approval is compared, from what is known now."""
     if run.as_try is None or run.ended:
         return None
@@ -107,11 +107,11 @@ async def _earlier_call(connection: Connection, run: RunSnapshot, question: str)
 
     # The calls of one try are separate work, so an email that has failed is not answered by the one beside it.
     message = _message_of(approval, calls, run.as_try)
-    best: list[_Candidate] = []
+    best: list[_ComparedCall] = []
     for maker, effects in by_maker.items():
         made = await _calls_of(connection, maker)
         by_source = {f"{maker}#{call.position}": call for call in made}
-        candidates: list[_Candidate] = []
+        candidates: list[_ComparedCall] = []
         for effect in effects:
             call = by_source.get(effect.source)
             if call is not None:
@@ -167,7 +167,7 @@ def _message_of(call: Call, calls: Sequence[Call], as_try: Try) -> str:
     return codec.digest(follow_up.events[0].value)
 
 
-def _compare(asked: Question, effect: CallOfEarlierTry, call: Call, *, is_same_message: bool) -> _Candidate:
+def _compare(asked: Question, effect: CallOfEarlierTry, call: Call, *, is_same_message: bool) -> _ComparedCall:
     maker = words.maker(effect.source, asked.run)
     arguments = by_name(call.input)
     key = key_of_approval(asked.id) or ""
@@ -175,7 +175,7 @@ def _compare(asked: Question, effect: CallOfEarlierTry, call: Call, *, is_same_m
     likeness = _similarity(arguments, by_name(codec.plain(asked.input))), is_same_place
     refusal = _refusal(asked, effect, call, maker)
     version = EarlierVersion(effect.source, maker, arguments, not refusal, is_same_message)
-    return _Candidate(version, call, likeness, refusal)
+    return _ComparedCall(version, call, likeness, refusal)
 
 
 def _refusal(asked: Question, effect: CallOfEarlierTry, call: Call, maker: str) -> str:
