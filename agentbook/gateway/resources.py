@@ -236,14 +236,14 @@ def _pending(waiting: Waiting) -> Pending:
 
 
 def _pending_answer(waiting: Waiting, answer: PermittedAnswer) -> bodies.PendingAnswer:
-    where, body = _REQUESTS.get(answer.name, (None, {}))
+    request = _REQUESTS.get(answer.name)
     return bodies.PendingAnswer(
         name=answer.name,
         label=answer.label,
         is_default=answer.is_default,
         may_repeat=answer.may_repeat,
-        path=where and _path(waiting, where),
-        body=body,
+        path=_path(waiting, request[0]) if request else None,
+        body=request[1] if request else {},
     )
 
 

@@ -53,6 +53,7 @@ _TYPED: dict[AnswerName, _Typed] = {
     "pretend": _Typed(("pretend",), "RESULT"),
     "cancel": _Typed(("end",), meaning="the fork"),
 }
+_NAMES: dict[str, AnswerName] = {word: name for name, typed in _TYPED.items() for word in typed.words}
 
 CardPlace = Literal["in this cell", "elsewhere"]
 FindCard = Callable[[asyncio.Event], CardPlace | None]
@@ -179,9 +180,10 @@ def typed_answers(item: Waiting) -> str:
     choices: list[str] = []
     for answer in item.answers:
         typed = _TYPED[answer.name]
-        remarks = list(filter(None, [typed.meaning, answer.may_repeat and MAY_REPEAT]))
+        warning = MAY_REPEAT if answer.may_repeat else ""
+        remarks = "; ".join(filter(None, [typed.meaning, warning]))
         choice = f"{typed.words[0]} {typed.argument}".rstrip()
-        choices.append(f"{choice} ({'; '.join(remarks)})" if remarks else choice)
+        choices.append(f"{choice} ({remarks})" if remarks else choice)
     return ", ".join(choices)
 
 
@@ -192,10 +194,13 @@ async def submit_line(core: Core, item: Waiting, line: str) -> bool:
     if item.kind == "question":
         await operations.answer(core, item.run, item.subject, TypedText(line))
         return True
-    word, argument = (*_SEPARATOR.split(line, maxsplit=1), "")[:2]
-    name = next((name for name, typed in _TYPED.items() if word.lower() in typed.words), None)
-    if name is None or (name != "deny" and bool(argument) != bool(_TYPED[name].argument)):
+    word, *rest = _SEPARATOR.split(line, maxsplit=1)
+    argument = "".join(rest)
+    name = _NAMES.get(word.lower())
+    if name is None:
         return False
+    if name != "deny" and bool(argument) != bool(_TYPED[name].argument):
+        return False  # "yes, but only half" is no approval
     item.refuse_unless_permitted(name)
     decide = partial(operations.decide, core, item.run, item.subject)
     match name:
