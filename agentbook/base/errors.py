@@ -485,7 +485,7 @@ class RunWaiting(AgentbookError):
     Attributes:
         run: The run id.
         waiting_for: A description of the wait, for example ``for an answer``.
-        questions: The ids of the open questions, to pass to `Run.answer`.
+        questions: The ids of the open questions, to pass to `Run.answer`, and of the open approvals, for `Run.approve`.
     """
 
     def __init__(self, run: str, waiting_for: str, questions: Sequence[str] = (), advice: str = "") -> None:

@@ -194,10 +194,13 @@ def restart_notice(gone: str) -> str:
     )
 
 
+HOW_TO_DECIDE = "`agentbook pending` and run.pending() show how it can be answered."
+
+
 def how_to_answer(run: str, question: str) -> str:
     root = run.partition("~")[0]
     if question.startswith("approve:"):
-        return "`agentbook pending` and run.pending() show how it can be answered."
+        return HOW_TO_DECIDE
     return f"To answer: run.answer({question!r}, …), or `agentbook answer {root} {_quoted(question)} VALUE`"
 
 

@@ -222,7 +222,7 @@ class _Thread:
             return
         # Cancelling denies the call. It is also a client's only way to dismiss an approval that was decided elsewhere.
         try:
-            await resources.execute(self._book, self.run, operations.answer, id_, False, by=self._caller.name)
+            await resources.execute(self._book, self.run, operations.decide, id_, False, by=self._caller.name)
         except OperationRejected as error:
             if error.reason not in ("ended", "already_answered", "answer_too_late"):
                 raise

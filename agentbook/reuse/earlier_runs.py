@@ -86,15 +86,16 @@ class EarlierRuns:
         """A later try may reuse the calls of a try or a fork, so their records describe their code."""
         return TurnCode() if run.as_try or run.fork else None
 
+    def is_loaded_for(self, run: RunSnapshot) -> bool:
+        return self.progress is not None or not (_has_ledger(run) or run.fork)
+
     async def load(self, connection: Connection, run: RunSnapshot) -> None:
-        blob = run.as_try and run.as_try.ledger
-        has_ledger = blob or (run.as_try and run.as_try.pretend)  # a first try that pretends gets an empty one
-        if self.progress is not None or not (has_ledger or run.fork):
+        if self.is_loaded_for(run):
             return
         if run.fork is not None:
             self.original = await load_calls(connection, run.run, run.fork.calls, Original)
-        if has_ledger:
-            self.ledger = await load_calls(connection, run.run, blob, Ledger)
+        if _has_ledger(run):
+            self.ledger = await load_calls(connection, run.run, run.as_try and run.as_try.ledger, Ledger)
         self.progress = Progress(self.ledger or Ledger())
         self._loading = asyncio.Lock()
 
@@ -127,6 +128,12 @@ class EarlierRuns:
 
     def instructions(self, run: RunSnapshot, declared: str) -> str:
         return instructions_in(run.fork, run.run, declared)
+
+
+def _has_ledger(run: RunSnapshot) -> bool:
+    """Return True for a try that has earlier ones, and for a first try that pretends, which gets an empty ledger."""
+    as_try = run.as_try
+    return as_try is not None and bool(as_try.ledger or as_try.pretend or as_try.has_supplied)
 
 
 def _recording() -> Interceptor | None:

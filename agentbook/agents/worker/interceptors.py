@@ -50,6 +50,10 @@ class ReusePort(Protocol):
     async def load(self, connection: Connection, run: RunSnapshot) -> None:
         """Read the calls of earlier runs. Call it before the claim."""
 
+    def is_loaded_for(self, run: RunSnapshot) -> bool:
+        """Return False if the run now needs interceptors that its suspended code lacks, and so must be replayed."""
+        ...
+
     def interceptors(self, run: RunSnapshot, writer: Writer, code: CodePort | None) -> ReuseInterceptors:
         """Return the interceptors for a journal that `writer` has just claimed."""
         ...

@@ -19,7 +19,7 @@ _SAMPLE_SECONDS = 0.5
 _SAMPLES = 3
 """Consecutive samples in one call before it is reported. Elapsed time would misreport a stopped process."""
 
-_CALLERS = {"Tool.run": "tool", "InFlightStep.call": "step"}
+_CALLERS = {"Tool._run": "tool", "InFlightStep.call": "step"}
 """Methods that accept both sync and async functions. Their objects have a `name`."""
 
 _LIBRARY_CALLERS = ("agentbook.agents.mcp", "agentbook.models.provider")

@@ -46,8 +46,8 @@ class _Typed(NamedTuple):
 
 _TYPED: dict[AnswerName, _Typed] = {
     "keep": _Typed(("keep",), meaning="the earlier one"),
-    "approve": _Typed(("y", "yes")),
-    "deny": _Typed(("n", "no"), "[REASON]"),
+    "approve": _Typed(("y", "yes", "approve")),
+    "deny": _Typed(("n", "no", "deny"), "[REASON]"),
     "approve_for_run": _Typed(("all",), meaning="for the rest of this run"),
     "edit_arguments": _Typed(("edit",), "JSON"),
     "pretend": _Typed(("pretend",), "RESULT"),
@@ -167,6 +167,8 @@ async def _prompt(core: Core, item: Waiting, front_end: Terminal | KernelCell) -
         try:
             if await submit_line(core, item, line.strip()):
                 return
+            if line.strip():
+                front_end.show(_line("That is not an answer. Type one of those in the brackets."))
         except OperationRejected as rejection:
             front_end.show(_line(str(rejection)))
             if rejection.reason != "wrong_answer":

@@ -18,7 +18,7 @@ from agentbook.base.codec import schemas
 from agentbook.base.codec.unlisted_fields import describe_unlisted, unlisted_fields
 from agentbook.base.errors import NotFound, OperationRejected, RunEnded, UsageError
 from agentbook.base.ids import check_any_run_id, root_of, run_of, step_key, subject_of
-from agentbook.base.notices import how_to_answer
+from agentbook.base.notices import HOW_TO_DECIDE, how_to_answer
 from agentbook.durable.calls.named.step_functions import check_name
 from agentbook.durable.calls.tool_call_types import SubmittedAnswer
 from agentbook.durable.journal import resolutions, trust
@@ -38,13 +38,13 @@ from agentbook.durable.runs.pending_items import Waiting
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
 
-_YES_OR_NO = "The call has started before, or is not a journaled tool call or step."
+_YES_OR_NO = "it has started before, or is not a journaled tool call or step."
 _AMENDMENTS = {
-    "for_run": ("approve_for_run", "Only a tool that runs code can be allowed for the rest of the run."),
+    "for_run": ("approve_for_run", "only a tool that runs code can be allowed for the rest of the run."),
     "value": ("pretend", ""),
     "arguments": (
         "edit_arguments",
-        "Its arguments cannot be changed, because the code that runs or compensates it has its own copy of them.",
+        "its arguments cannot be changed, because the code that runs or compensates it has its own copy of them.",
     ),
 }
 """For each field of an `Amendment`: the name of that answer, and why an approval may not permit it."""
@@ -274,7 +274,10 @@ async def _check_answer(
 def _not_asked(run: str, question: str, open_ids: list[str]) -> NotFound:
     key = key_of_approval(question)
     if key is None:
-        detail = f"Open questions: {', '.join(open_ids)}" if open_ids else "It has no open questions."
+        questions = [id_ for id_ in open_ids if key_of_approval(id_) is None]
+        detail = f"Open questions: {', '.join(questions)}" if questions else "It has no open questions."
+        if open_ids and not questions:
+            detail = f"It waits for an approval: {HOW_TO_DECIDE}"
         return NotFound(f"Run {run} has not asked {question!r}. {detail}")
     calls = [call for call in map(subject_of_approval, open_ids) if call is not None]
     detail = f"Pending approvals: {', '.join(calls)}" if calls else "It has no pending approvals."
@@ -282,12 +285,16 @@ def _not_asked(run: str, question: str, open_ids: list[str]) -> NotFound:
 
 
 def _check_amendment(item: Waiting, amendment: Amendment, redactor: Redactor) -> None:
+    """Refuse an amendment that an item does not permit. The error lists no answers: this item has no `earlier`."""
     name, why_not = _AMENDMENTS[amendment.field]
-    item.refuse_unless_permitted(name, why_not if item.takes_result or amendment.field == "for_run" else _YES_OR_NO)
-    if amendment.field == "arguments":
+    fault = ""
+    if not any(answer.name == name for answer in item.answers):
+        why = why_not if item.takes_result or amendment.field == "for_run" else _YES_OR_NO
+        fault = f"{why} {HOW_TO_DECIDE}"
+    elif amendment.field == "arguments":
         fault = _arguments_error(cast("dict[str, JsonValue]", amendment.content), item, redactor)
-        if fault:
-            raise OperationRejected(f"Cannot approve call {item.subject}: {fault}", "wrong_answer")
+    if fault:
+        raise OperationRejected(f"Cannot approve call {item.subject}: {fault}", "wrong_answer")
 
 
 def _arguments_error(changes: dict[str, JsonValue], item: Waiting, redactor: Redactor) -> str:

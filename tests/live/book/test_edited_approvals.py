@@ -57,8 +57,8 @@ def test_a_tool_its_reconciler_its_halt_and_its_proof_see_the_approved_arguments
     assert (waiting.input, waiting.parameters) == (ASKED, refund.schema)
     for invalid in ({"cents": "many"}, {"euros": 5}, {"cents": "sk-12345678"}):
         assert rejection(run, arguments=invalid) == "wrong_answer"
-    with pytest.raises(OperationRejected):
-        run.answer(f"approve:{waiting.subject}", {"arguments": {"cents": 1}})
+    with pytest.raises(OperationRejected, match="it is an approval"):
+        run.answer(f"approve:{waiting.subject}", True)
     with pytest.raises(UsageError):
         run.approve(waiting.subject, arguments={"cents": 1}, value="both")
 

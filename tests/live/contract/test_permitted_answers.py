@@ -21,6 +21,7 @@ from support.gateways import environment_of, serving
 from support.planned_agents import logged, mail, planned_agent, planned_model, planned_pydantic_agent
 from support.processes import wait_until
 
+import agentbook
 from agentbook import Agent, AgentbookError, Budget, OperationRejected, Run, RunHalted, workflow
 from agentbook.book.live.book_follower import LiveRuns
 from agentbook.book.live.chat_actions import act
@@ -209,6 +210,22 @@ def suspended(book):
     run = asking(question(book), "question")
     as_copy = {"suspended": "a copy"}
     book.core.service.call(storage.change, book.core.connection, run.id, lambda now: now.model_copy(update=as_copy))
+    return run
+
+
+def busy_key(book):
+    planned_agents.gates["a"] = threading.Event()
+    agent = planned_agent("mail a", once="mail:{text}")
+    book.start(agent, "go")
+    wait_until(lambda: logged("mail"))
+    return book.start(agent, "go")
+
+
+def unreadable(book):
+    run = asking(question(book), "question")
+    connection = book.core.connection
+    journal = connection.names.journal(run.id, run.journal()[-1].step)
+    book.core.service.call(connection.publish, journal, b'{"v": 99}')
     return run
 
 
@@ -429,6 +446,26 @@ def test_every_view_offers_the_permitted_answers_and_any_other_is_refused(book, 
     assert (run.journal(), logged("mail"), run.pending()) == before
 
 
-def test_the_table_has_every_answer_and_every_kind_that_has_answers():
+WITHOUT_ANSWERS = {"key": busy_key, "unreadable": unreadable}
+
+
+@pytest.mark.parametrize("kind", WITHOUT_ANSWERS)
+def test_an_item_without_answers_refuses_each(settings, kind):
+    planned_agents.reset()
+    with agentbook.open(settings=settings) as book:  # the fixture `book` would report the damage
+        run = WITHOUT_ANSWERS[kind](book)
+        wait_until(lambda: [item.kind for item in book.pending()] == [kind])
+        (item,) = book.pending()
+
+        assert item.answers == ()
+        for answer in other_answers_in_python(run, item).values():
+            with pytest.raises(AgentbookError):
+                answer()
+        assert book.pending() == [item]
+        for gate in planned_agents.gates.values():
+            gate.set()
+
+
+def test_the_table_has_every_answer_and_every_kind():
     assert {name for situation in SITUATIONS for name in situation.answers} == set(get_args(AnswerName))
-    assert set(get_args(WaitingKind)) - {situation.kind for situation in SITUATIONS} == {"key", "unreadable"}
+    assert {*WITHOUT_ANSWERS, *(situation.kind for situation in SITUATIONS)} == set(get_args(WaitingKind))

@@ -354,7 +354,7 @@ def test_a_call_that_needs_approval_waits_for_it(worker, approved):
     calls = [PAY | {"approve": True}]
     assert worker.start().put("calls/0/tools", calls) == (409, "waiting")
     (question,) = worker.run.pending(DEADLINE)
-    worker.run.answer(f"approve:{question.subject}", approved)
+    (worker.run.approve if approved else worker.run.deny)(question.subject)
     (told,) = worker.take().put("calls/0/tools", calls)
     assert (told["do"], told.get("why")) == (("run", None) if approved else ("use", "denied"))
     assert worker.take_over().put("calls/0/tools", calls)[0]["why"] == ("interrupted" if approved else "denied")
