@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from importlib import import_module
+from itertools import groupby
 from typing import Any
 
 import typer
@@ -22,14 +23,16 @@ import agentbook
 from agentbook.base import system
 from agentbook.base.notices import AgentbookWarning
 
+_DECIDE = "Decide whether a call may run."
+
 _COMMANDS: dict[str, tuple[str, str]] = {
     "demo": ("demo.demo", "Crash an agent, and watch it recover."),
     "lab": ("server.lab", "Open the tutorial in JupyterLab."),
     "runs": ("runs.runs", "List the runs."),
     "show": ("runs.show", "Show a run's timeline."),
     "pending": ("runs.pending", "List what waits for you, with the commands that settle it."),
-    "approve": ("runs.approve", "Approve a call."),
-    "deny": ("runs.deny", "Deny a call."),
+    "approve": ("runs.approve", _DECIDE),
+    "deny": ("runs.deny", _DECIDE),
     "keep": ("runs.keep", "Answer a try's call with the result of its earlier version."),
     "answer": ("runs.answer", "Answer a run's question."),
     "resolve": ("runs.resolve", "Record the outcome of a call, if it is unknown."),
@@ -182,10 +185,10 @@ class _RootCommand(_CommandGroup):
         options = " ".join(f"[{option.opts[0]}]" for option in self.params)
         typer.secho(f"Usage: agentbook {options} COMMAND", bold=True)
         typer.echo(self.help)
-        for name, (_, summary) in _COMMANDS.items():
-            typer.echo(f"  {name:<13}{summary}")
+        for summary, names in groupby(_COMMANDS, key=lambda name: _COMMANDS[name][1]):
+            typer.echo(f"  {', '.join(names):<15}{summary}")
         for name, (_, summary) in _GROUPS.items():
-            typer.echo(f"  {name + ' ...':<13}{summary}")
+            typer.echo(f"  {name + ' ...':<15}{summary}")
         typer.echo(self.epilog)
 
 

@@ -44,6 +44,10 @@ class Mark(NamedTuple):
     tone: MarkTone = "quiet"
 
 
+_RESOLVED_WITHOUT_EFFECT = {
+    "did_not_happen": Mark("✕ resolved: did not happen", "again"),
+    "failed": Mark("✕ resolved: failed", "bad"),
+}
 FAILED = Mark("✕ failed", "bad")
 RUNNING = Mark("⋯ running", "running")
 
@@ -150,6 +154,8 @@ def describe(
         origin = "interrupted"
 
     origin_mark = _origin(call, origin)
+    if origin == "resolved":
+        origin_mark = _RESOLVED_WITHOUT_EFFECT.get(event.kind, origin_mark)
     outcome = None if origin in ("stopped", "skipped") else _outcome(call, event)
     status = origin_mark
     if outcome and (origin == "ran" or (origin == "ran again" and event.retry)):

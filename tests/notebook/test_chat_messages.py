@@ -255,7 +255,7 @@ def test_halted_call_is_resolved_in_the_chat(talk, answer, said):
     ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
     assert said in texts(ended)[-1]
     (call,) = [entry for entry in ended["entries"] if entry["kind"] == "call"]
-    assert "✓ resolved" in call["html"]
+    assert ("✓ resolved" if answer["outcome"] == "happened" else "✕ resolved: failed") in call["html"]
 
 
 def test_message_answers_the_open_question(talk):

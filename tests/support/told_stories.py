@@ -10,7 +10,7 @@ from support.drawn_graphs import whole_drawing
 
 _WORK = ("model", "tool", "step")
 _EXECUTED = ("●", "↻", "✕ failed")
-_SIGNS = "".join({word.sign for word in ORIGINS.values()})
+_SIGNS = "".join({"✕", *(word.sign for word in ORIGINS.values())})
 _ORIGIN = re.compile(f"[{re.escape(_SIGNS)}] ({'|'.join(sorted(ORIGINS, key=len, reverse=True))})")
 # The graph does not mark an ordinary call, and knows that a fence has interrupted what had waited before.
 _IN_GRAPH = {

@@ -13,7 +13,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_valida
 from pydantic_core import PydanticCustomError
 
 from agentbook.base.errors import ConfigError, UsageError
-from agentbook.book.commands.typed_answers import TypedText, json_or_text
+from agentbook.book.commands.typed_answers import TypedText, json_or_text, typed_result
 from agentbook.durable.runs.budgets import Budget
 from agentbook.durable.runs.pending_items import WaitingKind
 from agentbook.reuse.forks import ForkChange
@@ -160,4 +160,4 @@ class TypedApproval(Options):
 def _parsed(options: Options, *names: str) -> dict[str, Any]:
     """Read each of these options as JSON or a string. One that was not typed is left out, because null is a value."""
     texts = {name: getattr(options, name) for name in names}
-    return {name: json_or_text(text) for name, text in texts.items() if text is not None}
+    return {name: typed_result(text) for name, text in texts.items() if text is not None}

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from json import loads
 
 from agentbook.base import codec
+from agentbook.base.errors import UsageError
 from agentbook.base.notices import one_message
 from agentbook.book.runtime.core import Core
 from agentbook.durable.runs import inputs
@@ -37,6 +38,14 @@ def json_or_text(value: str) -> object:
         return loads(value)
     except (ValueError, RecursionError):
         return value
+
+
+def typed_result(text: str) -> object:
+    """Read a call's result as `json_or_text` does. A result is final, so a mistyped object raises `UsageError`."""
+    value = json_or_text(text)
+    if value is text and text.lstrip().startswith("{"):
+        raise UsageError(f'Invalid JSON {text!r:.80}. Write an object as {{"id": 7}}, or a string in double quotes.')
+    return value
 
 
 def current_user() -> str:

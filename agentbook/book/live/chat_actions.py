@@ -11,7 +11,7 @@ from agentbook.base.errors import OperationRejected, UsageError
 from agentbook.book import Book, Run, tries
 from agentbook.book.commands import operations
 from agentbook.book.commands.options import ResumeFilters
-from agentbook.book.commands.typed_answers import current_user, json_or_text
+from agentbook.book.commands.typed_answers import current_user, json_or_text, typed_result
 from agentbook.book.reading.live_facts import items_of
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending_items import Waiting
@@ -57,11 +57,11 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
         case "edit_arguments":
             await operations.decide(book.core, run.id, subject, True, by=by, arguments=_edited_arguments(message))
         case "pretend":
-            await operations.decide(book.core, run.id, subject, True, by=by, value=json_or_text(text))
+            await operations.decide(book.core, run.id, subject, True, by=by, value=typed_result(text))
         case "keep":
             await operations.keep(book.core, run.id, subject, by=by)
         case "resolve":
-            value = json_or_text(text) if text.strip() else None
+            value = typed_result(text) if text.strip() else None
             outcome = operations.outcome_arguments(message.get("outcome"), value, text.strip())
             await operations.resolve(book.core, run.id, subject, **outcome, by=by, only=only)
         case "rule":

@@ -42,13 +42,11 @@ class _ComparedCall(NamedTuple):
 
     Attributes:
         likeness: how similar the arguments are, from 0 to 1, and then whether both calls have the same place.
-        refusal: why its result cannot be kept, or "".
     """
 
     version: EarlierVersion
     call: Call
     likeness: tuple[float, bool]
-    refusal: str
 
 
 async def with_earlier_versions(connection: Connection, items: Iterable[Waiting]) -> list[Waiting]:
@@ -70,7 +68,7 @@ async def answer_to_keep(connection: Connection, run: RunSnapshot, question: str
     Raises:
         OperationRejected: The approval has another answer, or there is no such result.
     """
-    problem = f"Cannot keep an earlier result for call {key_of_approval(question):.200} of run {run.run}"
+    problem = f"Cannot keep an earlier result for this call of run {run.run}"
     stored = await inputs.get(connection, run.run, run.step_name, inputs.ANSWER + question)
     if stored is not None and not stored.is_void:
         answer = await inputs.content_of(connection, stored)
@@ -85,8 +83,8 @@ async def answer_to_keep(connection: Connection, run: RunSnapshot, question: str
             "answers only one call, and none once it is dismissed or its try is purged.",
             "wrong_answer",
         )
-    if found.refusal:
-        raise OperationRejected(f"{problem}: {found.refusal}. Approve the call, or deny it.", "wrong_answer")
+    if not found.version.can_keep:
+        raise OperationRejected(f"{problem}: {found.version.refusal}. Approve the call, or deny it.", "wrong_answer")
     return found.version.source, codec.Encoded(found.call.end and found.call.end.value)
 
 
@@ -174,13 +172,15 @@ def _compare(asked: Question, effect: CallOfEarlierTry, call: Call, *, is_same_m
     is_same_place = effect.place == place_of(run_of(key), "tool", key)
     likeness = _similarity(arguments, by_name(codec.plain(asked.input))), is_same_place
     refusal = _refusal(asked, effect, call, maker)
-    version = EarlierVersion(effect.source, maker, arguments, not refusal, is_same_message)
-    return _ComparedCall(version, call, likeness, refusal)
+    version = EarlierVersion(effect.source, maker, arguments, refusal, is_same_message)
+    return _ComparedCall(version, call, likeness)
 
 
 def _refusal(asked: Question, effect: CallOfEarlierTry, call: Call, maker: str) -> str:
     if not asked.takes_result:
-        return "it has started before, or is not a journaled tool call or step"
+        return "the new call has started before, or is not a journaled tool call or step"
+    if call.status in ("open", "unknown"):
+        return f"the call of {maker} has an unknown outcome, and may still be running"
     if call.end is None or call.status != "completed" or effect.kind == "decision":
         return f"the call of {maker} has not returned a result"
     if call.end.report.changed:

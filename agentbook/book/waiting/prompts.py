@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 from agentbook.base.errors import AgentbookError, OperationRejected, UsageError
 from agentbook.base.notices import PREFIX, notify, one_message, redacted
 from agentbook.book.commands import operations
-from agentbook.book.commands.typed_answers import TypedText, current_user, json_or_text
+from agentbook.book.commands.typed_answers import TypedText, current_user, json_or_text, typed_result
 from agentbook.book.reading.interventions import for_user
 from agentbook.book.reading.outcome import summary, until
 from agentbook.book.runtime.core import Core
@@ -213,7 +213,7 @@ async def submit_line(core: Core, item: Waiting, line: str) -> bool:
         case "edit_arguments":
             await decide(True, arguments=json_or_text(argument) or argument)
         case "pretend":
-            await decide(True, value=json_or_text(argument))
+            await decide(True, value=typed_result(argument))
         case "cancel":
             await operations.cancel(core, item.run, by=current_user())
         case _:

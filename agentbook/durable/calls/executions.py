@@ -11,15 +11,17 @@ import socket
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, ParamSpec, Self, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
 from agentbook.base import codec
 from agentbook.durable.calls.scopes import Scope
-from agentbook.durable.journal.unknown_outcomes import Start
-from agentbook.jetstream.client.connection import Connection
-from agentbook.jetstream.client.messages import Message
+
+if TYPE_CHECKING:  # `%load_ext` imports this module, and must not wait for the journal's or the client's
+    from agentbook.durable.journal.unknown_outcomes import Start
+    from agentbook.jetstream.client.connection import Connection
+    from agentbook.jetstream.client.messages import Message
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -294,7 +294,7 @@ def _check_amendment(item: Waiting, amendment: Amendment, redactor: Redactor) ->
     elif amendment.field == "arguments":
         fault = _arguments_error(cast("dict[str, JsonValue]", amendment.content), item, redactor)
     if fault:
-        raise OperationRejected(f"Cannot approve call {item.subject}: {fault}", "wrong_answer")
+        raise OperationRejected(f"Cannot approve this call in that way: {fault}", "wrong_answer")
 
 
 def _arguments_error(changes: dict[str, JsonValue], item: Waiting, redactor: Redactor) -> str:

@@ -95,15 +95,24 @@ class EarlierVersion:
         source: identifies that call, as `Call.source` does.
         maker: the try or fork that has made it, in words.
         arguments: the arguments with which it ran, as plain JSON, by name.
-        can_keep: True if its result can answer the call to approve.
+        refusal: why its result cannot answer the call to approve, as a clause. It is "" if the result can be kept.
         is_same_message: True if both calls were made for the same cell's message.
     """
 
     source: str
     maker: str
     arguments: Mapping[str, JsonValue]
-    can_keep: bool = False
+    refusal: str = ""
     is_same_message: bool = False
+
+    @property
+    def can_keep(self) -> bool:
+        return not self.refusal
+
+    @property
+    def remark(self) -> str:
+        """The `refusal` as a sentence, or ""."""
+        return self.refusal and f"The earlier one cannot be kept: {self.refusal}."
 
 
 @dataclass(frozen=True, slots=True)
@@ -263,15 +272,23 @@ class Waiting:
                 why = " ".join(reason.text for reason in self.reasons)
                 lines = [approval_text(self.tool, self.arguments, why, runs_code=self.runs_code), self.mixed_scripts]
             restricted = [f"Call {call.label}: {call.restriction}" for call in self.unknown if call.restriction]
-            return "\n  ".join(filter(None, [*lines, *restricted, self.warning, self.hint]))
+            return "\n  ".join(
+                filter(None, [*lines, *restricted, self.earlier and self.earlier.remark, self.warning, self.hint])
+            )
         return self.prompt or "\n  ".join(filter(None, [self.cause, self.restriction]))
+
+    @property
+    def code_lines(self) -> list[str]:
+        """A line of Python for each of the `answers`, with its label as a comment. Without answers, the `code`."""
+        lines = [f"{answer.code}  # {answer}" for answer in self.answers]
+        return [one_message(line) for line in lines or [self.code] if line]
 
     def __str__(self) -> str:
         return one_message(f"run {self.run}, {self.kind} {self.label}: {self.text}")
 
     def _repr_pretty_(self, printer: Any, _cycle: bool) -> None:
-        lines = [f"{answer.code}  # {answer}" for item in (self, *self.unknown) for answer in item.answers]
-        printer.text(one_message("\n  ".join([str(self), *(lines or [self.code])])))
+        lines = [line for item in (self, *self.unknown) for line in item.code_lines]
+        printer.text("\n  ".join([str(self), *lines]))
 
 
 def permitted_answers(item: Waiting) -> tuple[PermittedAnswer, ...]:

@@ -65,7 +65,7 @@ def difference(item: Waiting, earlier: EarlierVersion) -> str:
     changes = _changes(json.dumps(earlier.arguments), json.dumps(item.arguments))
     arguments = "other arguments:" if changes else "the same arguments."
     caption = f"{earlier.maker.capitalize()} has already called {name}, with {arguments}"
-    return f'<div class="ab-difference"><b>{escape(caption)}</b>{changes}</div>'
+    return f'<div class="ab-difference"><b>{escape(caption)}</b>{changes}{_reason(earlier.remark)}</div>'
 
 
 @lru_cache(maxsize=32)

@@ -567,7 +567,7 @@ def _text_ask(ask: Ask) -> Iterator[str]:
     if ask.detail:
         yield from (f"    {line}" for line in ask.detail.split("\n"))
     if ask.do:
-        yield f"    {ask.do}"
+        yield from (f"    {line}" for line in ask.do.split("\n"))
 
 
 def _one_line(text: str) -> str:

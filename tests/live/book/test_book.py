@@ -194,6 +194,7 @@ class Calls:
             "answer": lambda: run.answer("q", "x"),
             "approve": lambda: run.approve("r.agent.0.1"),
             "deny": lambda: run.deny("r.agent.0.1"),
+            "keep": lambda: run.keep("r.agent.0.1"),
             "inputs": run.inputs,
             "pending": run.pending,
             "withdraw": lambda: run.withdraw("x"),

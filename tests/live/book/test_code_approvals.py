@@ -50,7 +50,7 @@ def test_a_permission_covers_the_open_and_later_calls_of_its_tool_only(book, age
 
     mail = asked(run)
     assert (mail.position, mail.runs_code) == ("3.1", False)
-    with pytest.raises(OperationRejected, match="Only a tool that runs code"):
+    with pytest.raises(OperationRejected, match="only a tool that runs code"):
         run.approve("3.1", for_run=True)
     run.approve("3.1")
     assert run.wait() == "ran a; ran b; ran c; sent d"

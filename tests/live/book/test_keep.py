@@ -1,6 +1,7 @@
 """Keep answers an approval with the result of an earlier try's call (internals/tries.md, Keep)."""
 
 import asyncio
+from functools import partial
 
 import pytest
 from support import planned_agents
@@ -13,6 +14,7 @@ from agentbook.base.ids import CELL_REQUEST
 from agentbook.book.commands import operations
 from agentbook.book.live.presenters import RunViews
 from agentbook.durable.journal.approval_requests import approval_id
+from agentbook.durable.runs import answers
 from agentbook.durable.runs.answers import Amendment
 from agentbook.views.chat.exchanges import exchange_of
 
@@ -148,7 +150,8 @@ def test_the_holder_refuses_a_second_keep_that_another_process_has_stored_at_the
 
     for request in approvals(run, 2):
         decision = Amendment("value", "sent a", request.earlier.source)
-        book.core.service.call(operations.answer, book.core, run.id, approval_id(request.subject), decision)
+        store = partial(answers.answer, by=None, reason=None, redactor=book.core.redactor)
+        book.core.service.call(store, book.core.connection, run.id, approval_id(request.subject), decision)
 
     first, second = run.wait(DEADLINE).split("; ")
     assert (first, "Make the call again" in second) == ("sent a", True)
@@ -227,7 +230,8 @@ def test_only_a_result_of_the_same_tool_that_still_guards_can_be_kept(book, earl
     (request,) = approvals(run)
 
     assert (request.earlier is not None) == earlier.startswith("mail")
-    assert request.earlier is None or not request.earlier.can_keep
+    assert ("The earlier one cannot be kept" in request.text) == earlier.startswith("mail")
+    assert ("may still be running" in request.text) == (earlier == "mail timeout")
     with pytest.raises(OperationRejected, match="Cannot keep an earlier result"):
         keep(run, request)
 
