@@ -216,14 +216,14 @@ def test_every_command_and_option_that_a_page_mentions_exists():
 
 
 def strings_in(path: Path) -> Iterator[str]:
-    """Yield the strings of a module, and the commands that it builds with ``_shell`` or ``shlex.join``."""
+    """Yield the strings of a module, and the commands that it builds with ``shell_command`` or ``shlex.join``."""
     for node in ast.walk(ast.parse(path.read_text("utf-8"))):
         match node:
             case ast.Constant(str(string)):
                 yield string
             case ast.JoinedStr(parts):
                 yield "".join(str(part.value) if isinstance(part, ast.Constant) else "X" for part in parts)
-            case ast.Call(ast.Name("_shell"), [ast.Constant(command), *_]):
+            case ast.Call(ast.Name("shell_command"), [ast.Constant(command), *_]):
                 yield f"`agentbook {command}`"
             case ast.List([ast.Constant("agentbook"), *words]):
                 yield f"`agentbook {' '.join(str(word.value) for word in words if isinstance(word, ast.Constant))}`"
@@ -240,7 +240,7 @@ def test_every_command_and_option_that_a_message_mentions_exists():
         for string in strings_in(path)
         for arguments in mention.findall(string)
     }
-    assert ("pending.py", "control retry") in used
+    assert ("pending_items.py", "control override") in used
     assert [(name, arguments) for name, arguments in sorted(used) if not is_command(arguments, commands)] == []
 
 

@@ -231,7 +231,7 @@ def test_run_can_be_cancelled_during_backoff(book):
 
 
 @pytest.mark.parametrize("plain", [True, False])
-def test_tool_that_ignores_the_timeout_is_not_restarted_and_its_result_is_dropped(new_book, clock, monkeypatch, plain):
+def test_tool_that_ignores_the_timeout_is_not_restarted_and_resolves_its_call(new_book, clock, monkeypatch, plain):
     monkeypatch.setattr(Settings, "grace_period", 0.05)
     book = new_book(clock=clock, ack_wait=NEVER)
     started, gate, ended = [], threading.Event(), threading.Event()
@@ -275,7 +275,8 @@ def test_tool_that_ignores_the_timeout_is_not_restarted_and_its_result_is_droppe
     assert "interrupted=Interruption" in told[0]
     assert "late" not in told[0]
     assert run.wait() == "done"
-    assert not any("late" in str(record) for record in run.journal())
+    wait_until(lambda: not run.info.warning)
+    assert [record.value for record in run.journal() if record.kind == "resolution"] == ["late"]
 
 
 def test_blocking_handler_does_not_stop_the_next_attempt_after_a_timeout(new_book, clock):
