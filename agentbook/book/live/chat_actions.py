@@ -61,7 +61,8 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
         case "keep":
             await operations.keep(book.core, run.id, subject, by=by)
         case "resolve":
-            value = typed_result(text) if text.strip() else None
+            has_value = message.get("outcome") == "happened" and text.strip()
+            value = typed_result(text) if has_value else None
             outcome = operations.outcome_arguments(message.get("outcome"), value, text.strip())
             await operations.resolve(book.core, run.id, subject, **outcome, by=by, only=only)
         case "rule":
