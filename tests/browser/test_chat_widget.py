@@ -475,7 +475,7 @@ def test_a_cell_that_ends_with_a_step_mismatch_offers_the_rulings_under_its_erro
     cell, card = page.cell("as second"), page.chat("as second")
     ask = card.get_by_role("group", name="pay was not started")
     ask.wait_for()
-    expect(ask.locator("dd:not(:has(dd))")).to_contain_text(["receipt 1", "bob", "show all 2,510 characters"])
+    expect(ask).to_contain_text(re.compile('receipt 1.*customer="bob".*show all 2,535 characters', re.DOTALL))
     shoot(cell, "08-chat-mismatch-light")
     assert page.violations(card) == []
     choose(ask.get_by_role("button", name="New call: execute pay"), clicks=2)

@@ -306,8 +306,10 @@ async def test_sub_agent_questions_appear_in_the_roots_stream(book):
     run, live = book.start(agent, "Rome"), []
     async for event in run.stream():
         live.append(event)
-        if event.kind == "question":
-            book.get(event.run).answer(event.name, "Ritz" if event.text == "Which hotel?" else True)
+        if (event.kind, event.text) == ("question", "Which hotel?"):
+            book.get(event.run).answer(event.name, "Ritz")
+        elif event.kind == "question":
+            book.get(event.run).approve(event.name)
         elif (event.kind, event.name) == ("paused", "question"):
             assert live[-2].kind == "question"
         elif (event.kind, event.name) == ("paused", "halt"):
