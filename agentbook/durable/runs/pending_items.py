@@ -271,10 +271,10 @@ class Waiting:
             if self.tool:
                 why = " ".join(reason.text for reason in self.reasons)
                 lines = [approval_text(self.tool, self.arguments, why, runs_code=self.runs_code), self.mixed_scripts]
-            restricted = [f"Call {call.label}: {call.restriction}" for call in self.unknown if call.restriction]
-            return "\n  ".join(
-                filter(None, [*lines, *restricted, self.earlier and self.earlier.remark, self.warning, self.hint])
-            )
+            lines += [f"Call {call.label}: {call.restriction}" for call in self.unknown if call.restriction]
+            if self.earlier is not None:
+                lines.append(self.earlier.remark)
+            return "\n  ".join(filter(None, [*lines, self.warning, self.hint]))
         return self.prompt or "\n  ".join(filter(None, [self.cause, self.restriction]))
 
     @property

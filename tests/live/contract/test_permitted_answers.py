@@ -446,6 +446,29 @@ def test_every_view_offers_the_permitted_answers_and_any_other_is_refused(book, 
     assert (run.journal(), logged("mail"), run.pending()) == before
 
 
+def test_a_new_limit_that_is_no_number_is_refused(book):
+    run = asking(budget(book), "budget")
+    with pytest.raises(AgentbookError, match="'more': expected a positive number"):
+        book.core.service.call(act, run, {"type": "raise", "subject": "max_model_calls", "text": "more"})
+
+
+@pytest.mark.parametrize(("line", "mails"), [("approve", ["mail a"]), ("deny too much", [])])
+def test_the_prompt_takes_an_answer_by_its_name_and_no_conditional_approval(book, line, mails):
+    run, item = reached(book, SITUATIONS[0])
+    assert not book.core.service.call(prompts.submit_line, book.core, item, "yes, but only half")
+    assert book.core.service.call(prompts.submit_line, book.core, item, line)
+    run.wait()
+    assert logged("mail") == mails
+
+
+def test_an_approval_says_that_the_call_which_it_may_repeat_is_still_executing(book):
+    gate = planned_agents.gates["a"] = threading.Event()
+    run = asking(book.start(planned_agent("mail a", "mail b", timeout=0.05), "go"), "approval")
+    (item,) = run.pending()
+    gate.set()
+    assert "is still executing it" in item.text
+
+
 WITHOUT_ANSWERS = {"key": busy_key, "unreadable": unreadable}
 
 
