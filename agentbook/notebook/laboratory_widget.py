@@ -18,7 +18,7 @@ from agentbook.book import Book, Run
 from agentbook.book.runtime.notebook_origin import is_unattended
 from agentbook.crashlab import Fault, failpoints
 from agentbook.crashlab.tutorial.shop import Clerk
-from agentbook.notebook.cell_requests import executing_cell
+from agentbook.notebook.cell_identity import executing_cell
 from agentbook.notebook.example_agent import DECLARATIONS, EXAMPLE, ClerkExperiment, Goals, example_clerk
 from agentbook.notebook.laboratory import Experiment, Plan, report_in_cell
 from agentbook.notebook.widgets import CardWidget, RunCard

@@ -18,6 +18,7 @@ from agentbook.base.optional_libraries import ipython_shell, kernel_request
 from agentbook.book import Run
 from agentbook.book.runtime.notebook_origin import cell_named_in
 from agentbook.book.waiting.front_end import KernelCell
+from agentbook.notebook.executed_cells import deleted_cells
 from agentbook.notebook.widgets import CardWidget, RunCard, card_of_cell
 
 if TYPE_CHECKING:
@@ -106,6 +107,8 @@ def cancelled_if_abandoned(run: Run) -> Generator[None]:
 def _end_without_error(abandoned: _Abandoned) -> None:
     shell = ipython_shell()
     _abandoned.append(abandoned)
+    # JupyterLab never reports a cell that was deleted while it ran. An edited one is about to be executed again.
+    deleted_cells.add(cell_named_in(abandoned.request) or "")
     shell.events.register("post_run_cell", _hide_interrupt)  # idempotent
     if _skip_queued not in shell.input_transformers_cleanup:
         shell.input_transformers_cleanup.append(_skip_queued)

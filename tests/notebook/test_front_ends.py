@@ -28,9 +28,11 @@ clerk = Agent("clerk", model=clerk, tools=[pay])
 # Empties what a kernel knows of cells and runs, as a restart does. The first test also restarts a real kernel.
 FORGET = """
 from agentbook.book.runtime import saved_cells
-from agentbook.notebook import cell_requests, receipts
+from agentbook.notebook import cell_identity, cell_requests, receipts
 for known in (cell_requests._claims, receipts._made, receipts._unsaved, book.core.run_of_cell):
     known.clear()
+cell_identity.first_cells.clear()
+cell_identity.starting_cells.clear()
 cell_requests.conversations.__init__()
 saved_cells.editor.__init__()
 book.last_run = None

@@ -26,15 +26,15 @@ from agentbook.history.calls import Call
 from agentbook.history.exchanges import is_follow_up
 from agentbook.history.stored_calls import read_histories
 from agentbook.jetstream.client.connection import Connection
-from agentbook.reuse.earlier_runs import load_calls
+from agentbook.reuse.earlier_runs import load_ledger
 from agentbook.reuse.originals import place_of
-from agentbook.reuse.try_ledger import CallOfEarlierTry, Ledger, Progress
+from agentbook.reuse.try_ledger import CallOfEarlierTry, Progress
 from agentbook.views import words
 
 _WORD = re.compile(r"\w+")
 _COMPARED = 100_000  # characters of an argument
 
-_unmatched = RecentReads[str, tuple[object, list[CallOfEarlierTry]]]()
+_progress = RecentReads[str, tuple[object, Progress]]()
 
 
 class _ComparedCall(NamedTuple):
@@ -98,8 +98,10 @@ async def _earlier_call(connection: Connection, run: RunSnapshot, question: str)
     if approval is None or not isinstance(asked, Question) or not asked.may_replace:
         return None
     taken = {*run.as_try.dismissed, *await _kept_by_answers(connection, run, calls)}
+    progress = await _progress_of(connection, run, calls)
+    inherited = progress.unused_inherited()
     by_maker: dict[str, list[CallOfEarlierTry]] = {}
-    for effect in await _unmatched_effects(connection, run, calls):
+    for effect in (*inherited, *progress.unmatched()):
         if effect.source in asked.may_replace and effect.source not in taken:
             by_maker.setdefault(effect.source.partition("#")[0], []).append(effect)
 
@@ -113,7 +115,7 @@ async def _earlier_call(connection: Connection, run: RunSnapshot, question: str)
         for effect in effects:
             call = by_source.get(effect.source)
             if call is not None:
-                is_same_message = _message_of(call, made, run.as_try) == message
+                is_same_message = effect not in inherited and _message_of(call, made, run.as_try) == message
                 candidates.append(_compare(asked, effect, call, is_same_message=is_same_message))
         candidates.sort(key=lambda found: (found.version.is_same_message, found.likeness))
         best += candidates[-1:]
@@ -121,15 +123,14 @@ async def _earlier_call(connection: Connection, run: RunSnapshot, question: str)
     return best[-1] if best else None
 
 
-async def _unmatched_effects(connection: Connection, run: RunSnapshot, calls: Sequence[Call]) -> list[CallOfEarlierTry]:
-    """Return the effects that only other tries have made, oldest first. Live views ask every second."""
-    ledger = await load_calls(connection, run.run, run.as_try and run.as_try.ledger, Ledger)
-    cache = _unmatched.of(connection, run.run)
+async def _progress_of(connection: Connection, run: RunSnapshot, calls: Sequence[Call]) -> Progress:
+    """Return which calls of its ledger a try has used. Live views ask every second."""
+    cache = _progress.of(connection, run.run)
     state = len(calls), max(call.events[-1].seq for call in calls)
     if run.run not in cache or cache[run.run][0] != state:
-        progress = Progress(ledger)
+        progress = Progress(await load_ledger(connection, run))
         progress.read(calls)
-        cache[run.run] = state, progress.unmatched()
+        cache[run.run] = state, progress
     return cache[run.run][1]
 
 

@@ -43,7 +43,7 @@ def approval(item: Waiting, *, has_difference: bool = False) -> str:
         title, *lines = printable(item.prompt).split("\n  ")
         return _title(title, item.unsafe) + "".join(map(_reason, lines))
     compared = (item.earlier.source,) if item.earlier and has_difference else None
-    reasons = [reason.text for reason in item.reasons if reason.calls != compared]
+    reasons = [reason.text for reason in item.reasons if reason.calls != compared or reason.kind != "earlier_try"]
     shown = _title(_question(item.tool), item.unsafe) + _reason(" ".join(reasons))
     if item.arguments:
         shown += _arguments(json.dumps(item.arguments), runs_code=item.runs_code)
@@ -64,7 +64,8 @@ def difference(item: Waiting, earlier: EarlierVersion) -> str:
     name = visible(item.tool or "this tool", 60)
     changes = _changes(json.dumps(earlier.arguments), json.dumps(item.arguments))
     arguments = "other arguments:" if changes else "the same arguments."
-    caption = f"{earlier.maker.capitalize()} has already called {name}, with {arguments}"
+    maker = earlier.maker[0].upper() + earlier.maker[1:]
+    caption = f"{maker} has already called {name}, with {arguments}"
     return f'<div class="ab-difference"><b>{escape(caption)}</b>{changes}{_reason(earlier.remark)}</div>'
 
 

@@ -1,0 +1,310 @@
+"""Decide whether an earlier cell is the executing one, another one, or gone (internals/notebook.md, A cell is a run).
+
+Ordinary tools rewrite a cell's id: nbstripout numbers the cells, a file without ids gets new ones whenever it is
+loaded, and JupyterLab gives a new id to a merged cell and to the top half of a split one. So a cell finds its run by
+its text, unless that run is known to be another cell's. If a cell finds none, it inherits the effects of the *lost
+runs*, whose cells may be gone or may be this one, and asks before it repeats one.
+
+A kernel never sees the page. It can observe only the cells that it has executed, the deletions that JupyterLab
+reports, and the saved file.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+
+from agentbook.base.ids import first_try, text_token, try_number
+from agentbook.base.optional_libraries import kernel_request
+from agentbook.book.runtime.notebook_origin import cell_named_in, here, is_unattended, whose
+from agentbook.book.runtime.saved_cells import SavedCell, cells_of
+from agentbook.durable.runs.snapshots import Origin, RunSnapshot
+from agentbook.notebook.executed_cells import Timing, deleted_cells, execution, trail
+from agentbook.reuse.earlier_runs import LostRun
+
+_POSITION = re.compile(r"\d{1,4}")
+"""An id that nbstripout has written. A front end's own ids have at least eight characters."""
+
+_TURN = re.compile(r"""%%turn\b|['"]turn['"]""")
+
+
+def executing_cell() -> Origin:
+    return here() or Origin(notebook=str(Path.cwd()))
+
+
+def name_in_kernel() -> str:
+    """Return a name for the executing cell that needs no stable id, and is valid until the kernel restarts."""
+    return cell_named_in(kernel_request()) or (trail[-1] if is_unattended() else execution.source)
+
+
+def _is_lasting(cell: str | None) -> bool:
+    """Return whether an id can only be that of one cell. A position passes to another cell after an insertion."""
+    return cell is not None and _POSITION.fullmatch(cell) is None
+
+
+@dataclass(frozen=True)
+class Cell:
+    """One execution of a cell, with what the kernel could observe of its notebook at that time.
+
+    Attributes:
+        name: its `name_in_kernel`.
+        page: the front end's session, which changes when the browser reloads the page.
+        saved: the cells of the notebook's file.
+    """
+
+    origin: Origin
+    name: str
+    source: str
+    page: object
+    timing: Timing
+    saved: tuple[SavedCell, ...]
+
+    @classmethod
+    def executing(cls, origin: Origin | None = None) -> Cell:
+        origin = origin or executing_cell()
+        page = kernel_request().get("header", {}).get("session")
+        return cls(origin, name_in_kernel(), execution.source, page, execution.timing, cells_of(Path(origin.notebook)))
+
+    @property
+    def id(self) -> str | None:
+        return self.origin.cell
+
+    @property
+    def has_lasting_id(self) -> bool:
+        return _is_lasting(self.id)
+
+    @property
+    def has_position_as_id(self) -> bool:
+        return self.id is not None and not self.has_lasting_id
+
+    @cached_property
+    def _sources(self) -> dict[str | None, str]:
+        """The sources of the saved cells by id, without those that have been deleted since."""
+        return {cell.id: cell.source for cell in self.saved if cell.id and cell.id not in deleted_cells}
+
+    @property
+    def is_saved(self) -> bool:
+        return self.id in self._sources
+
+    @property
+    def is_just_added(self) -> bool:
+        """True if the file has the ids of the other cells, but not this one's."""
+        return self.has_lasting_id and bool(self._sources) and not self.is_saved
+
+    @property
+    def file_stores_ids(self) -> bool:
+        """False for a text file of jupytext, and for a notebook that is older than format 4.5."""
+        is_notebook = self.origin.nameless or self.origin.notebook.endswith(".ipynb")
+        return is_notebook and all(cell.id for cell in self.saved)
+
+    def count_saved(self, source: str) -> int:
+        return sum(cell.source == source for cell in self.saved)
+
+    def is_beside(self, earlier: Cell) -> bool:
+        """Return whether a cell that this kernel has executed is another one, and is still on the page."""
+        if earlier.name == self.name or earlier.page != self.page or earlier.id in deleted_cells:
+            return False
+        if not self.count_saved(earlier.source):
+            return earlier.saved == self.saved  # a save since then would have included it
+        if earlier.id is None or not self.is_saved:
+            return True
+        # The page may have loaded the file since, in which the earlier cell may have another id.
+        is_renumbered = earlier.has_position_as_id and self._has_shifted_since(earlier)
+        return self._sources.get(earlier.id) == earlier.source and not is_renumbered
+
+    def _has_shifted_since(self, earlier: Cell) -> bool:
+        sources = {cell.source for cell in earlier.saved}
+        changed = set(self.saved).difference(earlier.saved)
+        return any(cell.source in sources and not _is_lasting(cell.id) for cell in changed)
+
+    def source_of(self, other: str | None) -> str:
+        """Return the saved source of the cell with another lasting id, or "" if the file has no such cell."""
+        return self._sources.get(other, "") if _is_lasting(other) and other != self.id else ""
+
+    def is_held_by(self, other: str | None, text: str) -> bool:
+        """Return whether the cell with the id `other` is known to be another one, and to have `text` still."""
+        if self.id is None or other in (None, self.id):
+            return False
+        return self.origin.nameless or text in self.source_of(other)  # Colab has no file, but keeps its ids
+
+    @cached_property
+    def other_turns(self) -> set[str]:
+        """The `Origin.text` of each ``%%turn`` that the file has in another cell."""
+        others = (cell for cell in self.saved if cell.id is None or cell.id not in (self.id, *deleted_cells))
+        return {_text_of(cell.source) for cell in others} - {""}
+
+    @property
+    def saved_turn(self) -> str:
+        """The `Origin.text` that this cell has in the file, which differs from its own after an unsaved edit."""
+        return _text_of(self._sources.get(self.id, ""))
+
+
+def _text_of(source: str) -> str:
+    return text_token(source.partition("\n")[2].strip()) if source.startswith("%%turn") else ""
+
+
+first_cells: dict[str, Cell] = {}
+"""For each conversation, by its first try, the latest execution of its ``%%turn`` cell in this kernel."""
+
+starting_cells: dict[str, Cell] = {}
+"""For each conversation, the execution in this kernel that has started its newest try."""
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """The tries of a conversation that a ``%%turn`` cell has opened, oldest first. Each has an origin."""
+
+    tries: Sequence[RunSnapshot]
+
+    @property
+    def id(self) -> str:
+        return first_try(self.newest.run)
+
+    @property
+    def newest(self) -> RunSnapshot:
+        return self.tries[-1]
+
+    @property
+    def origins(self) -> list[Origin]:
+        return [run.origin for run in self.tries if run.origin]
+
+    def has_cell_beside(self, cell: Cell) -> bool:
+        """Return whether this kernel has executed the line's cell, which is another than `cell` and is still there."""
+        return self.id in first_cells and cell.is_beside(first_cells[self.id])
+
+    def has_saved_cell(self, cell: Cell, adopters: Iterable[str | None] = ()) -> bool:
+        """Return whether the file has the id of the line's cell, or of one that has adopted the line, in a turn."""
+        ids = {*adopters, *(origin.cell for origin in self.origins)}
+        return any(_TURN.search(cell.source_of(other)) for other in ids)
+
+    def is_in_file(self, cell: Cell) -> bool:
+        """Return whether another saved cell than `cell` has the line's id or its text."""
+        adopters = [first_cells[self.id].id] if self.id in first_cells else []
+        return self.has_saved_cell(cell, adopters) or self.origins[-1].text in cell.other_turns
+
+
+def lines_of(runs: Iterable[RunSnapshot], cell: Cell) -> list[Line]:
+    """Group the tries of ``%%turn`` cells, and leave out those of other notebooks. The oldest line comes first."""
+    tries: dict[str, list[RunSnapshot]] = {}
+    for run in sorted(runs, key=lambda run: (try_number(run.run), run.created)):
+        if whose(run.origin, cell.origin) != "other":
+            tries.setdefault(first_try(run.run), []).append(run)
+    return list(map(Line, tries.values()))
+
+
+def found_by_id(lines: Iterable[Line], cell: Cell, adopted: Collection[str]) -> list[Line]:
+    """Return the lines that a cell with this id or name has started, executed or `adopted`."""
+    found: list[Line] = []
+    for line in lines:
+        seen = first_cells.get(line.id)
+        has_executed = seen is not None and (seen.name, seen.page) == (cell.name, cell.page)
+        has_started = cell.id is not None and any(origin.cell == cell.id for origin in line.origins)
+        if not (has_executed or has_started or line.id in adopted):
+            continue
+        has_other_text = line.origins[-1].text != cell.origin.text
+        has_moved = line.has_cell_beside(cell) or (has_other_text and line.is_in_file(cell))
+        if not (cell.has_position_as_id and has_moved):
+            found.append(line)
+    return found
+
+
+def found_by_text(lines: Iterable[Line], cell: Cell, adopters: Mapping[str, Collection[str | None]]) -> list[Line]:
+    """Return the lines that have had a cell's text, except those that are known to be another cell's.
+
+    Args:
+        adopters: by line, the ids of the cells that have found it by this text before.
+    """
+    texts = {cell.origin.text, cell.saved_turn} - {""}
+    equal = [line for line in lines if any(origin.text in texts for origin in line.origins)]
+    return [line for line in equal if not _is_another_cells(line, cell, adopters.get(line.id, ()))]
+
+
+def _is_another_cells(line: Line, cell: Cell, adopters: Collection[str | None]) -> bool:
+    if cell.id is None:
+        return False  # without ids, a cell is its text
+    if cell.origin.nameless:
+        return any(cell.is_held_by(other, "") for other in (*adopters, *(origin.cell for origin in line.origins)))
+    if cell.file_stores_ids:
+        return line.has_cell_beside(cell) or line.has_saved_cell(cell, adopters)
+    # Such a file may have been loaded again on the same page, and the cell then looks like a copy of itself.
+    if not line.has_cell_beside(cell):
+        return False
+    return cell.timing.was_queued_with(first_cells[line.id].timing) or cell.count_saved(cell.source) > 1
+
+
+def lost_runs(lines: Sequence[Line], cell: Cell, message: object, *, may_be_any: bool) -> list[LostRun]:
+    """Return the runs whose effects a cell inherits with a message that none of its own runs has had.
+
+    Args:
+        lines: the other conversations of the cell's agent.
+        may_be_any: False if the cell is known to be an edit of its own run. It then inherits only from a run whose
+            message it has, in whole or in part.
+    """
+    if is_unattended() or not kernel_request():
+        return []  # a program executes each cell once, and a terminal has no cells to go back to
+    lines = [line for line in lines if line.newest.status != "purged" and line.id not in execution.opened]
+    lines = [line for line in lines if whose(line.newest.origin, cell.origin) == "own"]
+    similar = [line for line in lines if any(_shares_lines(run, cell, message) for run in line.tries)]
+    missing = [line for line in lines if may_be_any and not _is_present(line, cell)]
+    lost = {line.id: line for line in (*similar, *missing)}
+    for_good, recent = _settled([line for line in lines if line.id not in lost], cell)
+    has_file = cell.origin.notebook.endswith(".ipynb") and Path(cell.origin.notebook).exists()
+    found: list[LostRun] = []
+    for line in lost.values():
+        if line in similar:
+            found.append(LostRun(line.newest))
+        elif has_file and not line.is_in_file(cell):
+            found.append(LostRun(line.newest, for_good | recent, is_gone=True))
+        else:
+            found.append(LostRun(line.newest, recent))
+    return found
+
+
+def _shares_lines(run: RunSnapshot, cell: Cell, message: object) -> bool:
+    """Return whether a copy, a split or a merge may have made one message from the other. None of them is reported."""
+    if run.origin is not None and run.origin.message == cell.origin.message:
+        return True
+    if not (isinstance(run.input, str) and isinstance(message, str)):
+        return False
+    shorter, longer = sorted((run.input, message), key=len)
+    return f"\n{shorter}\n" in f"\n{longer}\n"
+
+
+def _is_present(line: Line, cell: Cell) -> bool:
+    """Return whether a line's cell is known to be on the page, and to be another one."""
+    if line.has_cell_beside(cell):
+        return True
+    # Unless the file can show which cell this is, an unsaved one may be an edit of any saved cell.
+    can_tell = (cell.id is not None and cell.file_stores_ids) or cell.count_saved(cell.source) > 0
+    return can_tell and line.is_in_file(cell)
+
+
+def _settled(lines: Iterable[Line], cell: Cell) -> tuple[set[str], set[str]]:
+    """Return what the answers in other cells have settled for good, and what they have settled in this kernel."""
+    for_good: set[str] = set()
+    recent: set[str] = set()
+    for line in lines:
+        settled = line.newest.as_try.settled if line.newest.as_try else {}
+        start = starting_cells.get(line.id)
+        # If this cell was already there, the user may have approved because this one is the lost cell.
+        if start is not None and (cell.timing.was_queued_with(start.timing) or start.count_saved(cell.source)):
+            continue
+        for_good.update(item for item, was_gone in settled.items() if was_gone)
+        recent.update(settled if start is not None else ())
+    return for_good, recent
+
+
+def has_replaced(current: str, earlier: RunSnapshot, *, in_run_all: bool) -> bool:
+    """Return whether the first cell of the conversation `current` stands where that of an `earlier` one stood."""
+    seen = first_cells.get(first_try(current))
+    if seen is None or earlier.origin is None:
+        return False
+    line = Line([earlier])
+    now = replace(seen, saved=cells_of(Path(seen.origin.notebook)))
+    if now.is_saved:
+        return not (line.has_cell_beside(now) or line.is_in_file(now))
+    has_just_run = line.id in first_cells and execution.timing.was_queued_with(first_cells[line.id].timing)
+    return in_run_all and not has_just_run
