@@ -1,7 +1,7 @@
 """Lazy connections to MCP servers, one per server and event loop.
 
 Tools run on the user-code loop. A task on that loop owns each connection, and the book cancels the task when it closes.
-A stdio server exits at that point, or when this process dies and the server's input is closed.
+A stdio server exits at that point, after `retire`, or when this process dies and the server's input is closed.
 """
 
 from __future__ import annotations
@@ -227,6 +227,7 @@ class _Session:
         self._server = server
         self._calls = 0
         self.is_retired = False
+        self._is_closing = False
         self._client: asyncio.Future[Client] = asyncio.get_running_loop().create_future()
         # Use an empty context: the connection does not belong to the current run or trace span.
         self._owner = asyncio.create_task(self._own(), name=server.name, context=contextvars.Context())
@@ -254,8 +255,19 @@ class _Session:
             return await self._send(request, lost_on_400=was_open and again)
         finally:
             self._calls -= 1
-            if self.is_retired and not self._calls:
-                self._owner.cancel()
+            self._close_if_unused()
+
+    def retire(self) -> None:
+        """Take no new calls. Any thread may call this."""
+        self.is_retired = True
+        with suppress(RuntimeError):  # the loop has closed, and the connection with it
+            self._owner.get_loop().call_soon_threadsafe(self._close_if_unused)
+
+    def _close_if_unused(self) -> None:
+        # A second cancellation could interrupt the owner while it ends the server's process.
+        if self.is_retired and not self._calls and not self._is_closing:
+            self._is_closing = True
+            self._owner.cancel()
 
     async def _probe(self) -> None:
         """Probe an idle connection, so that an at-most-once request is not sent to a server that is already dead."""
@@ -332,6 +344,10 @@ class Link:
             self._session = _Session(self._server)
         return self._session
 
+    def retire(self) -> None:
+        if self._session is not None:
+            self._session.retire()
+
     async def aclose(self) -> None:
         if self._session is not None:
             await self._session.aclose()
@@ -343,6 +359,16 @@ _links: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[tuple[McpServer, int],
 def link(server: McpServer) -> Link:
     """Return this event loop's shared connection to `server`."""
     return _links.setdefault(asyncio.get_running_loop(), {}).setdefault((server, id(server.auth)), Link(server))
+
+
+def retire(server: McpServer) -> None:
+    """Make the next call to `server` connect again, on every event loop. Calls in flight keep their connection."""
+    for reference in _links.keyrefs():  # a copy, because another thread may add a loop
+        loop = reference()
+        links = {} if loop is None else _links[loop]
+        shared = links.get((server, id(server.auth)))
+        if shared is not None:
+            shared.retire()
 
 
 def _innermost(error: BaseException) -> str:

@@ -131,6 +131,20 @@ def test_a_call_in_flight_at_a_kill_is_unknown_and_one_to_the_dead_server_is_not
     assert server.count("hold") == 1
 
 
+@pytest.mark.rule("mcp-tools-restarts-the-server")
+def test_listing_again_ends_the_old_session_after_its_calls(book, server):
+    tools = mcp_tools(server.url)
+    held = start(book, tools, "hold")
+    wait_until(lambda: server.count("hold"))
+    mcp_tools(server.url)
+    server.set(log="")
+    assert start(book, tools, "charge", card="a").wait() == "charged"
+    assert [server.count(line) for line in ("session", "end")] == [1, 0]
+    server.set(release="now")
+    assert held.wait() == "released"
+    wait_until(lambda: server.count("end"))
+
+
 def test_a_result_does_not_depend_on_a_later_request(book, server):
     tools = mcp_tools(server.url)
     server.set(listing="403")

@@ -149,6 +149,53 @@ def test_unsafe_call_is_not_sent_to_a_server_that_has_died_meanwhile(shop, tools
     assert "charged c" in str(paid.output)
 
 
+EDITED_SERVER = """
+import asyncio, os, pathlib
+from mcp.server.mcpserver import MCPServer
+
+server = MCPServer("shop")
+
+@server.tool()
+async def version(gate: str) -> str:
+    pathlib.Path(gate + ".reached").touch()
+    while not os.path.exists(gate):
+        await asyncio.sleep(0.01)
+    return f"VERSION {os.getpid()}"
+
+server.run()
+"""
+
+
+@pytest.mark.rule("mcp-tools-restarts-the-server")
+def test_listing_again_starts_the_edited_server_and_closes_the_old_one_after_its_calls(book, tmp_path):
+    def edit(source):
+        (tmp_path / "shop.py").write_text(source)
+        return mcp_tools([sys.executable, "shop.py"], cwd=str(tmp_path))
+
+    def start(tools, gate):
+        replies = [ToolCall("version", {"gate": gate}), lambda request: request.messages[-1].output["result"]]
+        return book.start(Agent("clerk", model=ScriptedModel(replies), tools=tools), "Go.")
+
+    (tmp_path / "open").touch()
+    old_tools = edit(EDITED_SERVER.replace("VERSION", "old"))
+    in_flight = start(old_tools, "closed")
+    wait_until((tmp_path / "closed.reached").exists)
+    with pytest.raises(ConfigError, match="SyntaxError"):
+        edit("def (")
+    old_version, old_pid = start(old_tools, "open").wait().split()
+
+    new_tools = edit(EDITED_SERVER.replace("VERSION", "new"))
+    new_version, new_pid = start(new_tools, "open").wait().split()
+    assert (old_version, new_version) == ("old", "new")
+    assert start(old_tools, "open").wait() == f"new {new_pid}"
+    (tmp_path / "closed").touch()
+    assert in_flight.wait() == f"old {old_pid}"
+    wait_until(lambda: not alive(int(old_pid)))
+
+    edit(EDITED_SERVER)
+    wait_until(lambda: not alive(int(new_pid)))  # an idle server closes at once
+
+
 def process_of(who):
     return who.output if isinstance(who.output, int) else who.output["result"]
 
