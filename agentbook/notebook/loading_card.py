@@ -14,6 +14,7 @@ from IPython.display import display
 
 from agentbook.base.notices import loading_display
 from agentbook.book.runtime.loop_thread import interrupted, process_kind
+from agentbook.book.runtime.saved_cells import is_from_vs_code
 from agentbook.book.waiting.front_end import KernelCell
 from agentbook.views.html import figure
 
@@ -41,7 +42,8 @@ class _LoadingCard:
     def showing(self, text: str) -> Generator[None]:
         # A forked process, or a task that outlives the cell, has inherited its context.
         is_watched = os.getpid() == self._pid and self._cell.allows_input and self._cell.is_running
-        if not is_watched:
+        # VS Code often loses the updates of a cell's first output, so the card would stay.
+        if not is_watched or is_from_vs_code(self._cell.request):
             yield
             return
         self._texts.append(text)

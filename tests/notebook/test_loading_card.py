@@ -103,8 +103,13 @@ def test_a_start_that_fails_removes_the_card_and_stores_no_run(kernel, start):
     assert kernel.value("len(book.runs())") == "0"
 
 
-def test_a_program_gets_no_loading_card(kernel):
-    cell = kernel.execute(f"book.start({UNKNOWN}, 'Hi')", allow_stdin=False)
+@pytest.mark.parametrize(
+    "sender",
+    [{"allow_stdin": False}, {"allow_stdin": True, "cellId": "vscode-notebook-cell:/n.ipynb#W0sZmlsZQ=="}],
+    ids=["program", "VS Code"],
+)
+def test_a_program_and_vs_code_get_no_loading_card(kernel, sender):
+    cell = kernel.execute(f"book.start({UNKNOWN}, 'Hi')", **sender)
     assert "Unknown provider" in cell.errors[0]
     assert cell.displays == []
 

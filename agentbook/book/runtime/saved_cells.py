@@ -60,6 +60,11 @@ def _uri_in(request: dict[str, Any]) -> str | None:
     return uri if uri.startswith("vscode-") else None
 
 
+def is_from_vs_code(request: dict[str, Any]) -> bool:
+    """Return whether VS Code has sent an ``execute_request``."""
+    return _uri_in(request) is not None
+
+
 def _number_in(uri: str) -> int | None:
     found = _NUMBER.search(uri)
     return int(found[found.lastindex or 0], 7) if found else None
@@ -100,7 +105,7 @@ class Editor:
 
     def is_new(self, request: dict[str, Any]) -> bool:
         """Return whether VS Code has sent a request that is not noted yet."""
-        return _uri_in(request) is not None and request["header"]["msg_id"] not in self._requests
+        return is_from_vs_code(request) and request["header"]["msg_id"] not in self._requests
 
     def has_executed(self, uri: str) -> bool:
         return uri in self._sources
