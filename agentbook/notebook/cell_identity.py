@@ -12,12 +12,13 @@ reports, and the saved file.
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 
-from agentbook.base.ids import first_try, text_token, try_number
+from agentbook.base.ids import first_try, try_number
 from agentbook.base.optional_libraries import kernel_request
 from agentbook.book.runtime.notebook_origin import cell_named_in, here, is_unattended, whose
 from agentbook.book.runtime.saved_cells import SavedCell, cells_of
@@ -131,19 +132,15 @@ class Cell:
         return self.origin.nameless or text in self.source_of(other)  # Colab has no file, but keeps its ids
 
     @cached_property
-    def other_turns(self) -> set[str]:
-        """The `Origin.text` of each ``%%turn`` that the file has in another cell."""
+    def other_turns(self) -> Counter[str]:
+        """How many other cells of the file have each ``%%turn``, by `Origin.text`."""
         others = (cell for cell in self.saved if cell.id is None or cell.id not in (self.id, *deleted_cells))
-        return {_text_of(cell.source) for cell in others} - {""}
+        return Counter(cell.turn_text for cell in others if cell.turn_text)
 
     @property
     def saved_turn(self) -> str:
         """The `Origin.text` that this cell has in the file, which differs from its own after an unsaved edit."""
-        return _text_of(self._sources.get(self.id, ""))
-
-
-def _text_of(source: str) -> str:
-    return text_token(source.partition("\n")[2].strip()) if source.startswith("%%turn") else ""
+        return SavedCell(self.id, self._sources.get(self.id, "")).turn_text
 
 
 first_cells: dict[str, Cell] = {}
@@ -153,11 +150,16 @@ starting_cells: dict[str, Cell] = {}
 """For each conversation, the execution in this kernel that has started its newest try."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class Line:
-    """The tries of a conversation that a ``%%turn`` cell has opened, oldest first. Each has an origin."""
+    """The tries of a conversation that a ``%%turn`` cell has opened, oldest first. Each has an origin.
+
+    Attributes:
+        equals: how many conversations of the notebook have its newest text, including this one.
+    """
 
     tries: Sequence[RunSnapshot]
+    equals: int = 1
 
     @property
     def id(self) -> str:
@@ -171,6 +173,10 @@ class Line:
     def origins(self) -> list[Origin]:
         return [run.origin for run in self.tries if run.origin]
 
+    @property
+    def text(self) -> str:
+        return self.origins[-1].text
+
     def has_cell_beside(self, cell: Cell) -> bool:
         """Return whether this kernel has executed the line's cell, which is another than `cell` and is still there."""
         return self.id in first_cells and cell.is_beside(first_cells[self.id])
@@ -181,9 +187,9 @@ class Line:
         return any(_TURN.search(cell.source_of(other)) for other in ids)
 
     def is_in_file(self, cell: Cell) -> bool:
-        """Return whether another saved cell than `cell` has the line's id or its text."""
+        """Return whether the other saved cells have the line's id, or its text often enough for all equal lines."""
         adopters = [first_cells[self.id].id] if self.id in first_cells else []
-        return self.has_saved_cell(cell, adopters) or self.origins[-1].text in cell.other_turns
+        return self.has_saved_cell(cell, adopters) or cell.other_turns[self.text] >= self.equals
 
 
 def lines_of(runs: Iterable[RunSnapshot], cell: Cell) -> list[Line]:
@@ -192,7 +198,9 @@ def lines_of(runs: Iterable[RunSnapshot], cell: Cell) -> list[Line]:
     for run in sorted(runs, key=lambda run: (try_number(run.run), run.created)):
         if whose(run.origin, cell.origin) != "other":
             tries.setdefault(first_try(run.run), []).append(run)
-    return list(map(Line, tries.values()))
+    lines = list(map(Line, tries.values()))
+    texts = Counter(line.text for line in lines)
+    return [Line(line.tries, texts[line.text]) for line in lines]
 
 
 def found_by_id(lines: Iterable[Line], cell: Cell, adopted: Collection[str]) -> list[Line]:
@@ -204,7 +212,7 @@ def found_by_id(lines: Iterable[Line], cell: Cell, adopted: Collection[str]) -> 
         has_started = cell.id is not None and any(origin.cell == cell.id for origin in line.origins)
         if not (has_executed or has_started or line.id in adopted):
             continue
-        has_other_text = line.origins[-1].text != cell.origin.text
+        has_other_text = line.text != cell.origin.text
         has_moved = line.has_cell_beside(cell) or (has_other_text and line.is_in_file(cell))
         if not (cell.has_position_as_id and has_moved):
             found.append(line)
@@ -219,20 +227,21 @@ def found_by_text(lines: Iterable[Line], cell: Cell, adopters: Mapping[str, Coll
     """
     texts = {cell.origin.text, cell.saved_turn} - {""}
     equal = [line for line in lines if any(origin.text in texts for origin in line.origins)]
-    return [line for line in equal if not _is_another_cells(line, cell, adopters.get(line.id, ()))]
+    if cell.id is None:
+        return equal  # without ids, a cell is its text
+    if cell.file_stores_ids:
+        return [line for line in equal if not _is_another_cells(line, cell, adopters.get(line.id, ()))]
+    # Such a file may have been loaded again on the same page, and the cell then looks like a copy of itself.
+    beside = [line for line in equal if line.has_cell_beside(cell)]
+    if cell.count_saved(cell.source) <= len(beside):
+        beside = [line for line in beside if cell.timing.was_queued_with(first_cells[line.id].timing)]
+    return [line for line in equal if line not in beside]
 
 
 def _is_another_cells(line: Line, cell: Cell, adopters: Collection[str | None]) -> bool:
-    if cell.id is None:
-        return False  # without ids, a cell is its text
     if cell.origin.nameless:
         return any(cell.is_held_by(other, "") for other in (*adopters, *(origin.cell for origin in line.origins)))
-    if cell.file_stores_ids:
-        return line.has_cell_beside(cell) or line.has_saved_cell(cell, adopters)
-    # Such a file may have been loaded again on the same page, and the cell then looks like a copy of itself.
-    if not line.has_cell_beside(cell):
-        return False
-    return cell.timing.was_queued_with(first_cells[line.id].timing) or cell.count_saved(cell.source) > 1
+    return line.has_cell_beside(cell) or line.has_saved_cell(cell, adopters)
 
 
 def lost_runs(lines: Sequence[Line], cell: Cell, message: object, *, may_be_any: bool) -> list[LostRun]:
@@ -269,8 +278,14 @@ def _shares_lines(run: RunSnapshot, cell: Cell, message: object) -> bool:
         return True
     if not (isinstance(run.input, str) and isinstance(message, str)):
         return False
-    shorter, longer = sorted((run.input, message), key=len)
-    return f"\n{shorter}\n" in f"\n{longer}\n"
+    before = _lines_in(run.input)
+    after = _lines_in(message)
+    is_top_half = run.input.startswith(f"{message} ")  # the cursor was inside a line
+    return before <= after or after <= before or is_top_half
+
+
+def _lines_in(message: str) -> set[str]:
+    return {line.strip() for line in message.splitlines()} - {""}  # a merge adds a blank line
 
 
 def _is_present(line: Line, cell: Cell) -> bool:

@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 from support.agents.ledger import Ledger
-from support.kernels import Kernel
+from support.kernels import FORGET, Kernel
 from support.vs_code import Document, kept_outputs, uri_of
 from support.widget_requests import ask
 
@@ -23,19 +23,6 @@ async def clerk(request):
     return " | ".join(heard)
 
 clerk = Agent("clerk", model=clerk, tools=[pay])
-"""
-
-# Empties what a kernel knows of cells and runs, as a restart does. The first test also restarts a real kernel.
-FORGET = """
-from agentbook.book.runtime import saved_cells
-from agentbook.notebook import cell_identity, cell_requests, receipts
-for known in (cell_requests._claims, receipts._made, receipts._unsaved, book.core.run_of_cell):
-    known.clear()
-cell_identity.first_cells.clear()
-cell_identity.starting_cells.clear()
-cell_requests.conversations.__init__()
-saved_cells.editor.__init__()
-book.last_run = None
 """
 
 

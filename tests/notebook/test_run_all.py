@@ -56,7 +56,8 @@ CELLS = [
     "%cancel",
     "%followup first --wait Refund order 7",
     "%%turn clerk --wait\nRefund order 8",
-    "%%turn clerk --wait\nRefund order 8",
+    "%%turn clerk --wait\nHello",
+    "%%turn clerk --wait\nHello",
     "%chat\n%timeline\n%graph",
     "%journal",
     "%runs",
@@ -72,7 +73,7 @@ count("pass")""",
 
 def check_passes(folder, passes):
     first, *later = (folder / "counted").read_text().split("pass\n")
-    assert "".join(re.findall(r"refund (\d)", first)) == "12234566788"
+    assert "".join(re.findall(r"refund (\d)", first)) == "1223456678"
     assert first.count("request") == 24
     assert later == [""] * passes
 

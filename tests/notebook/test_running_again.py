@@ -100,6 +100,9 @@ class Desk:
         self._cell = (CELLS | RUN_IDS)[route]
         self._agent = KINDS[kind]
         self._id = uuid.uuid4().hex[:12]
+        notebook = kernel.folder / f"{self._id}.ipynb"  # a second equal cell of one notebook would ask
+        notebook.touch()
+        assert not kernel.execute(f"os.environ['JPY_SESSION_NAME'] = {notebook.name!r}").errors
         server.routes["/refund"] = lambda body: self.paid.append(json.loads(body)) or (200, b"paid")
 
     def execute(self, values):

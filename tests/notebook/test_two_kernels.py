@@ -77,8 +77,8 @@ def test_of_two_texts_for_a_new_cell_only_one_is_sent(kernels, name, source, ref
 
 @pytest.mark.rule("one-start-wins")
 def test_with_the_same_text_both_kernels_show_one_run(kernels):
-    cells, calls = race(kernels, "same", ["%%turn payer --wait\nten"] * 2)
-    assert calls == [("model", "ten"), ("pay", "ten")]
+    cells, calls = race(kernels, "same", ["%%turn payer --wait\nthirty"] * 2)
+    assert calls == [("model", "thirty"), ("pay", "thirty")]
     assert [cell.answer for cell in cells] == ["done", "done"]
 
 

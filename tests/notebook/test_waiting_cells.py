@@ -99,7 +99,7 @@ def test_an_interrupted_wait_is_saved_with_the_calls_so_far_and_its_pause(kernel
     kernel.interrupt()
     assert cell.wait().errors[0].startswith("Paused run")
     assert_saved_once(cell, "paid")
-    assert_saved_once(cell, "Paused, because the cell was interrupted")
+    assert_saved_once(cell, "Paused, because its cell was interrupted")
 
 
 def test_a_failed_wait_is_saved_with_its_reason(kernel, run):

@@ -27,6 +27,19 @@ WIDGET = "application/vnd.jupyter.widget-view+json"
 _CARDS = "Card|Experiment|Laboratory"
 OUTPUTS = ("stream", "display_data", "update_display_data", "execute_result", "error", "clear_output")
 
+FORGET = """
+from agentbook.book.runtime import saved_cells
+from agentbook.notebook import cell_identity, cell_requests, executed_cells, receipts
+for known in (cell_requests._claims, receipts._made, receipts._unsaved, book.core.run_of_cell):
+    known.clear()
+for known in (cell_identity.first_cells, cell_identity.starting_cells, executed_cells.deleted_cells):
+    known.clear()
+cell_requests.conversations.__init__()
+saved_cells.editor.__init__()
+book.last_run = None
+"""
+"""A cell that empties what a kernel knows of cells and runs, as a restart does, in far less time."""
+
 
 @dataclass(frozen=True)
 class Heard:

@@ -13,6 +13,8 @@ import threading
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from agentbook.base.ids import text_token
+
 _NUMBER = re.compile(r"#(?:W([0-6])|X([0-6]{2})|Y([0-6]{3})|Z([0-6]{4}))s")
 """The number is in base 7, after a letter for its length."""
 
@@ -20,6 +22,11 @@ _NUMBER = re.compile(r"#(?:W([0-6])|X([0-6]{2})|Y([0-6]{3})|Z([0-6]{4}))s")
 class SavedCell(NamedTuple):
     id: str | None
     source: str
+
+    @property
+    def turn_text(self) -> str:
+        """The `Origin.text` of a ``%%turn`` cell, or "" for any other cell."""
+        return text_token(self.source.partition("\n")[2].strip()) if self.source.startswith("%%turn") else ""
 
 
 class Match(NamedTuple):
