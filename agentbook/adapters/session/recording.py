@@ -14,6 +14,7 @@ from agentbook.adapters.calls import AdapterCall, AdapterResult
 from agentbook.adapters.session.steps import SessionSteps
 from agentbook.base import codec
 from agentbook.base.errors import NotStarted
+from agentbook.durable.journal.redaction import LocalRedactor
 from agentbook.models import Model, ModelReply, ModelRequest
 from agentbook.models.model import (
     BlockCall,
@@ -34,19 +35,48 @@ Work = Callable[[object], Awaitable[AdapterResult]]
 OutcomeKind = Literal["reply", "result", "raised", "pending", "failure"]
 
 
-class SessionRecording:
-    """The recording of a loop whose requests are `ModelRequest` objects. These also hold the results of its tools."""
+class CallRecording:
+    """Identifies the HTTP requests and the tool calls of one execution in the recording.
 
-    def __init__(self, steps: SessionSteps) -> None:
-        self._steps = steps
-        self._latest_request: Callable[[], ModelRequest | None] = lambda: None
-        self._replies = -1
+    Args:
+        name: returns the execution's name there.
+    """
+
+    def __init__(self, name: Callable[[], str], redactor: LocalRedactor) -> None:
+        self._name = name
+        self.redactor = redactor
         self._numbers: defaultdict[str, set[int]] = defaultdict(set)
 
     @property
     def run(self) -> str:
-        """The session's name in the recording. It is final once the invocation has begun."""
-        return f"{self._steps.run.id}~{self._steps.names.scope}".rstrip("~/")
+        return self._name()
+
+    @contextmanager
+    def call(self, fields: Mapping[str, object]) -> Generator[RecordedCall]:
+        """Number a call among those of this execution with equal `fields`. Only a final outcome uses up a number."""
+        taken = self._numbers[codec.digest(self.serialized(fields))]
+        number = next(number for number in itertools.count() if number not in taken)
+        taken.add(number)
+        call = RecordedCall(self, fields, number)
+        try:
+            yield call
+        finally:
+            if not call.is_final:
+                taken.discard(number)
+
+    def serialized(self, fields: object) -> Json:
+        return cast("Json", self.redactor.value(codec.encode(fields)))
+
+
+class SessionRecording(CallRecording):
+    """The recording of a loop whose requests are `ModelRequest` objects. These also hold the results of its tools."""
+
+    def __init__(self, steps: SessionSteps) -> None:
+        # The scope is final only once the invocation has begun.
+        super().__init__(lambda: f"{steps.run.id}~{steps.names.scope}".rstrip("~/"), steps.redactor)
+        self._steps = steps
+        self._latest_request: Callable[[], ModelRequest | None] = lambda: None
+        self._replies = -1
 
     def replacement_for(
         self, model: Model, stream: Callable[[str], None]
@@ -80,22 +110,6 @@ class SessionRecording:
     @property
     def is_active(self) -> bool:
         return is_recording() or is_replaying()
-
-    @contextmanager
-    def call(self, fields: Mapping[str, object]) -> Generator[RecordedCall]:
-        """Number a call among those of this execution with equal `fields`. Only a final outcome uses up a number."""
-        taken = self._numbers[codec.digest(self.serialized(fields))]
-        number = next(number for number in itertools.count() if number not in taken)
-        taken.add(number)
-        call = RecordedCall(self, fields, number)
-        try:
-            yield call
-        finally:
-            if not call.is_final:
-                taken.discard(number)
-
-    def serialized(self, fields: object) -> Json:
-        return cast("Json", self._steps.redactor.value(codec.encode(fields)))
 
     async def tool(self, name: str, call: AdapterCall, work: Work) -> AdapterResult:
         """Make the call of step `name`. `work` takes what the recording's interceptor needs to find that call."""
@@ -141,7 +155,7 @@ class RecordedCall:
         is_final: True once it has an outcome that a retry or another poll will not replace.
     """
 
-    def __init__(self, recording: SessionRecording, fields: Mapping[str, object], number: int) -> None:
+    def __init__(self, recording: CallRecording, fields: Mapping[str, object], number: int) -> None:
         self.is_final = False
         self._recording = recording
         self._fields = fields
