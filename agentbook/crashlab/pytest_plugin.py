@@ -16,6 +16,7 @@ from agentbook.book import Book, RunInfo
 from agentbook.book import open as open_book
 from agentbook.book.monitoring.audit import audit
 from agentbook.book.recordings.environment import OFFLINE
+from agentbook.book.waiting.notebook_tests import UNDER_TEST
 from agentbook.crashlab.notebook_outputs import comparable
 from agentbook.jetstream.server import embedded
 from agentbook.models.model import FORCED
@@ -105,6 +106,7 @@ class _Notebooks:
         environment.setenv("AGENTBOOK_DIR", f"{folder}/store")
         environment.setenv("AGENTBOOK_SERVER_GRACE", "2")
         environment.setenv(FORCED, "recorded")
+        environment.setenv(UNDER_TEST, "1")
         for name, value in OFFLINE.items():  # also over a real key, which a cell outside of any block would use
             environment.setenv(name, value)
         environment.delenv("GEMINI_API_KEY", raising=False)

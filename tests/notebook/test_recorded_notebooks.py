@@ -1,7 +1,9 @@
 """A notebook is recorded once, and then passes nbval in an empty folder, without a key or a provider."""
 
 import nbformat
-from support.recorded_notebooks import FIRST_CELL, TOOLS, assert_passes_without_a_key, run_in_ci
+from support.recorded_notebooks import FIRST_CELL, TOOLS, assert_passes_without_a_key, record, run_in_ci
+
+from agentbook.crashlab.notebook_outputs import comparable
 
 LOOP = """
 import json
@@ -56,3 +58,98 @@ async with clerk.run_stream("Refund order 42.", capabilities=[Durable("order-42"
     print(await result.get_output())
 """
     assert_passes_without_a_key(tmp_path, [FIRST_CELL, TOOLS, agent, "%%turn clerk --wait\nRefund 42.", streamed])
+
+
+APPROVALS = """
+import os
+
+import pydantic_ai
+
+import agentbook
+from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool, workflow
+
+book = agentbook.current()
+own_tools = [tool(read_only=True)(lookup), tool(replay="unsafe", approve=True)(refund)]
+clerk = Agent("clerk", model="openai:gpt-6.1-terra", tools=own_tools)
+theirs = pydantic_ai.Agent("openai:gpt-6.1-terra", tools=[lookup, pydantic_ai.Tool(refund, requires_approval=True)])
+if "AGENTBOOK_MODELS" not in os.environ:  # the author's clicks
+    book.on_pending("author", lambda asked: book.get(asked.item.run).approve(asked.item.subject))
+"""
+
+
+def test_a_wait_approves_a_call_whose_result_is_recorded(tmp_path):
+    loop = LOOP.replace('read_only=["lookup"]', 'read_only=["lookup"], approve=["refund"]')
+    durable = 'print((await theirs.run("Refund order 42.", capabilities=[Durable("theirs")])).output)'
+    turn = "%%turn clerk --wait\nRefund order 42."
+    assert_passes_without_a_key(tmp_path, [FIRST_CELL, TOOLS, loop, APPROVALS, turn, durable, BLOCK])
+
+
+def test_a_saved_prompt_is_not_compared():
+    saved = [
+        {"output_type": "display_data", "data": {"text/plain": "", "text/html": " "}},
+        {"output_type": "display_data", "data": {"text/plain": "agentbook: run a needs your input: May pay() run?"}},
+        {"output_type": "stream", "text": "agentbook: Approve pay()? [y, n [REASON]] y\nPaid.\n"},
+    ]
+    assert comparable("run.wait()", saved) == [{"output_type": "stream", "text": "Paid.\n"}]
+
+
+QUESTIONS = """
+import asyncio
+import threading
+
+
+@workflow()
+async def sizes(run, timeout):
+    return await run.ask("size", "Which size?", str, timeout=timeout)
+
+
+@workflow()
+async def has_a_step(run, _):
+    await run.step("refund", refund, 42)
+
+
+@tool(replay="safe")
+def order_shirt() -> str:
+    return book.start(sizes).wait()
+
+
+def calling(name, called, **arguments):
+    return Agent(name, model=ScriptedModel([ToolCall(called.name, arguments), "Done."]), tools=[called])
+
+
+payer = calling("payer", tool(name="pay", replay="unsafe", approve=True)(refund), order=42)
+unjournaled = pydantic_ai.Agent("openai:gpt-6.1-terra", tools=[lookup])
+unjournaled.tool_plain(refund, requires_approval=True, durable=False)
+"""
+
+UNANSWERED = {
+    "%%turn payer --wait\nPay.": "approve('1.1')",
+    'await book.start(calling("boss", sub_agent("payer", "Pays.", payer), input="Pay."), "Go.")': "May pay(",
+    'book.start(calling("shopper", order_shirt), "Go.").wait()': "Which size?",
+    'async with book.run("block") as run:\n    await run.ask("name", "Which name?", str)': "answer('name', …)",
+    # The recording has results of `refund`, but it would not supply these.
+    "book.start(has_a_step, step=True).wait()": "May refund(",
+    'await unjournaled.run("Refund order 42.", capabilities=[Durable("unjournaled")])': "May refund(",
+}
+
+ANSWERED = [
+    'run = book.start(sizes)\nrun.pending(60)\nthreading.Timer(2, run.answer, ["size", "L"]).start()\nrun.wait()',
+    "run = book.start(sizes)\nwaiting = asyncio.ensure_future(run)",
+    'await asyncio.to_thread(threading.Event().wait, 2)\nrun.answer("size", "L")\nawait waiting',
+    'for info in book.runs("running"):\n    book.get(info.id).cancel()',
+]
+
+
+def test_a_wait_fails_at_a_question_unless_the_notebook_answers_it(tmp_path):
+    durable = 'result = await theirs.run("Refund order 42.", capabilities=[Durable("theirs")])'
+    notebook = record(tmp_path / "laptop", [FIRST_CELL, TOOLS, APPROVALS, durable])
+    cells = [QUESTIONS, *UNANSWERED, *ANSWERED]
+    notebook.cells += [nbformat.v4.new_code_cell(f"{cell}\n# NBVAL_IGNORE_OUTPUT") for cell in cells]
+    nbformat.write(notebook, tmp_path / "laptop/billing.ipynb")
+    output = run_in_ci(tmp_path / "laptop", tmp_path / "ci").stdout
+
+    assert f"{len(UNANSWERED)} failed, {len(notebook.cells) - len(UNANSWERED)} passed" in output, output
+    errors = output.split("no user can answer under")[1:]
+    for error, expected in zip(errors, UNANSWERED.values(), strict=True):
+        assert expected in error.partition("Answer in code")[0]
+    assert "refund" not in (tmp_path / "ci/notebooks/ledger.txt").read_text("utf-8")

@@ -152,6 +152,7 @@ class CellRun(_Proxy):
     @functools.wraps(WorkflowContext.ask)
     async def ask(self, name: str, prompt: str, schema: Any = None, *, timeout: float | timedelta | None = None) -> Any:
         seconds = None if timeout is None else seconds_of(f"question {name!r}", timeout)
+        self._block.has_timeout |= seconds is not None
         async with asyncio.timeout(seconds):
             return await self._ask(name, prompt, schema)
 
@@ -160,6 +161,7 @@ class CellRun(_Proxy):
     ) -> asyncio.Timeout:
         """Limit the duration of a block. Unlike `WorkflowContext.timeout`, it restarts whenever the cell is run."""
         length = timedelta(seconds=seconds, minutes=minutes, hours=hours, days=days)
+        self._block.has_timeout = True
         return asyncio.timeout(seconds_of(f"timeout {name!r}", length))
 
     def now(self) -> datetime:

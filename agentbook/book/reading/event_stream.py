@@ -7,13 +7,12 @@ that a model produces between two records. Such previews are not stored, and may
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import heapq
 import math
 from collections import deque
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 from agentbook import views
@@ -36,7 +35,6 @@ from agentbook.jetstream.client.outages import be_patient
 if TYPE_CHECKING:
     from agentbook.views.events import EventTranslator, StreamEvent
 
-T = TypeVar("T")
 
 _turns: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
 
@@ -45,13 +43,6 @@ _BUFFERED_CHARACTERS = 100_000
 
 _SUB_AGENT_KINDS = ("question", "answer", "unanswered", "resolved")
 """The events of sub-agents that appear in a run's stream. Their halts appear as halts of the run itself."""
-
-
-async def one_by_one(batches: AsyncGenerator[list[T], None]) -> AsyncGenerator[T, None]:
-    async with contextlib.aclosing(batches):
-        async for batch in batches:
-            for item in batch:
-                yield item
 
 
 async def records(core: Core, run: str, start: int) -> AsyncGenerator[list[Record], None]:

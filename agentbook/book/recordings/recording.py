@@ -37,6 +37,7 @@ from agentbook.models.model import (
     Answering,
     BlockCall,
     ToolOrigin,
+    note_asked_call,
     requesting_for,
     requesting_run,
     set_answering,
@@ -49,8 +50,8 @@ _SOURCE = "recording"
 def record(path: str | PathLike[str] | None, *, recorded: bool = False, tools: Iterable[str] = ()) -> Models:
     """Record the replies of live models to a file, or replay them from it.
 
-    Applies to `Agent`, Pydantic AI, `journaled` blocks and `FunctionAgent` in this process, from the next request on.
-    Scripted models are left out. Commit the file next to your notebook or test, which can then run with
+    Applies to `Agent`, Pydantic AI, `journaled` blocks, `FunctionAgent` and evaluators in this process, from the next
+    request on. Scripted models are left out. Commit the file next to your notebook or test, which can then run with
     ``recorded=True`` without an API key or network. A replay gives unset key variables a placeholder.
 
     Args:
@@ -192,6 +193,7 @@ def _recorded_result(matcher: Matcher, tools: frozenset[str], call: NewCall) -> 
             )
         )
     if isinstance(call, NewToolCall) and call.approval is not None:
+        note_asked_call(call.key, call.name)
         return None  # a call that needs approval passes the gate again once it is approved
     try:
         with codec.untrusted():

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from agentbook.book.runtime.definitions import Definitions
 from agentbook.book.runtime.services import Runtime
+
+if TYPE_CHECKING:
+    from agentbook.agents.hooks import HookRunner
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
@@ -15,4 +19,5 @@ class Core(Runtime):
 
     def __post_init__(self) -> None:
         self.definitions = Definitions(self)
+        self.hooks: dict[str, HookRunner] = {}
         self.keeping = asyncio.Lock()  # two approvals that are answered at once must not keep the same result

@@ -16,7 +16,7 @@ import threading
 import uuid
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -103,6 +103,11 @@ class KernelCell:
         self.has_asked = asyncio.Event()
 
     @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """The event loop on which cells await."""
+        return self._kernel.io_loop.asyncio_loop
+
+    @property
     def is_kernel_busy(self) -> bool:
         # The kernel replaces `input` for the duration of a cell.
         return builtins.input == self._kernel.raw_input
@@ -110,6 +115,12 @@ class KernelCell:
     @property
     def is_running(self) -> bool:
         return self.is_kernel_busy and self.shell.execution_count == self._number
+
+    @property
+    def is_latest_request(self) -> bool:
+        """Like `is_running`, for a program that sends only cells and does not let the kernel number them."""
+        latest = Context().run(self._kernel.get_parent, "shell")
+        return self.is_kernel_busy and latest.get("msg_id") == self.request.get("msg_id")
 
     @property
     def allows_input(self) -> bool:
