@@ -21,13 +21,10 @@ from pathlib import Path
 from agentbook.base.ids import first_try, try_number
 from agentbook.base.optional_libraries import kernel_request
 from agentbook.book.runtime.notebook_origin import cell_named_in, here, is_unattended, whose
-from agentbook.book.runtime.saved_cells import SavedCell, cells_of
+from agentbook.book.runtime.saved_cells import SavedCell, cells_of, is_lasting
 from agentbook.durable.runs.snapshots import Origin, RunSnapshot
 from agentbook.notebook.executed_cells import Timing, deleted_cells, execution, trail
 from agentbook.reuse.earlier_runs import LostRun
-
-_POSITION = re.compile(r"\d{1,4}")
-"""An id that nbstripout has written. A front end's own ids have at least eight characters."""
 
 _TURN = re.compile(r"""%%turn\b|['"]turn['"]""")
 
@@ -39,11 +36,6 @@ def executing_cell() -> Origin:
 def name_in_kernel() -> str:
     """Return a name for the executing cell that needs no stable id, and is valid until the kernel restarts."""
     return cell_named_in(kernel_request()) or (trail[-1] if is_unattended() else execution.source)
-
-
-def _is_lasting(cell: str | None) -> bool:
-    """Return whether an id can only be that of one cell. A position passes to another cell after an insertion."""
-    return cell is not None and _POSITION.fullmatch(cell) is None
 
 
 @dataclass(frozen=True)
@@ -75,7 +67,7 @@ class Cell:
 
     @property
     def has_lasting_id(self) -> bool:
-        return _is_lasting(self.id)
+        return is_lasting(self.id)
 
     @property
     def has_position_as_id(self) -> bool:
@@ -102,14 +94,15 @@ class Cell:
         return is_notebook and all(cell.id for cell in self.saved)
 
     def count_saved(self, source: str) -> int:
-        return sum(cell.source == source for cell in self.saved)
+        return sum(cell.source == source and cell.id not in deleted_cells for cell in self.saved)
 
     def is_beside(self, earlier: Cell) -> bool:
         """Return whether a cell that this kernel has executed is another one, and is still on the page."""
         if earlier.name == self.name or earlier.page != self.page or earlier.id in deleted_cells:
             return False
         if not self.count_saved(earlier.source):
-            return earlier.saved == self.saved  # a save since then would have included it
+            was_unsaved = all(cell.source != earlier.source for cell in earlier.saved)
+            return was_unsaved and earlier.saved == self.saved  # a save since then would have included it
         if earlier.id is None or not self.is_saved:
             return True
         # The page may have loaded the file since, in which the earlier cell may have another id.
@@ -119,11 +112,11 @@ class Cell:
     def _has_shifted_since(self, earlier: Cell) -> bool:
         sources = {cell.source for cell in earlier.saved}
         changed = set(self.saved).difference(earlier.saved)
-        return any(cell.source in sources and not _is_lasting(cell.id) for cell in changed)
+        return any(cell.source in sources and not is_lasting(cell.id) for cell in changed)
 
     def source_of(self, other: str | None) -> str:
         """Return the saved source of the cell with another lasting id, or "" if the file has no such cell."""
-        return self._sources.get(other, "") if _is_lasting(other) and other != self.id else ""
+        return self._sources.get(other, "") if is_lasting(other) and other != self.id else ""
 
     def is_held_by(self, other: str | None, text: str) -> bool:
         """Return whether the cell with the id `other` is known to be another one, and to have `text` still."""

@@ -91,9 +91,7 @@ class Page:
 
     def save(self):
         cells = [{"cell_type": "code", "source": cell.source, "id": self.stores_ids and cell.id} for cell in self.cells]
-        written = self._path.with_suffix(".tmp")
-        written.write_text(json.dumps({"cells": cells}), encoding="utf-8")
-        written.replace(self._path)
+        self._path.write_text(json.dumps({"cells": cells}), encoding="utf-8")
 
     def strip(self):
         """Number the cells as nbstripout does, and load that file."""

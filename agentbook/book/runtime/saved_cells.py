@@ -18,6 +18,9 @@ from agentbook.base.ids import text_token
 _NUMBER = re.compile(r"#(?:W([0-6])|X([0-6]{2})|Y([0-6]{3})|Z([0-6]{4}))s")
 """The number is in base 7, after a letter for its length."""
 
+_POSITION = re.compile(r"\d{1,4}")
+"""An id that nbstripout has written. A front end's own ids have at least eight characters."""
+
 
 class SavedCell(NamedTuple):
     id: str | None
@@ -34,6 +37,11 @@ class Match(NamedTuple):
 
     id: str
     is_certain: bool
+
+
+def is_lasting(cell: str | None) -> bool:
+    """Return whether an id can only be that of one cell. A position passes to another cell after an insertion."""
+    return cell is not None and _POSITION.fullmatch(cell) is None
 
 
 def cells_of(notebook: Path) -> tuple[SavedCell, ...]:
