@@ -37,6 +37,7 @@ jobs:
           - make soak NAME=races CLUSTER=1
           - sudo apt-get update && sudo apt-get install -y spin && make soak NAME=model-check
           - make soak NAME=generated
+          - make soak NAME=impatient
           - make soak NAME=endurance
           - sudo apt-get update && sudo apt-get install -y golang-go golang-golang-x-mod-dev prometheus && make soak NAME=interop
           - make guards

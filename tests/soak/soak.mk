@@ -46,6 +46,10 @@ chaos: setup ## Kill and stall workers and servers at random. Options: MINUTES, 
 	$(MODULE) soak.faults.chaos --minutes $(MINUTES) $(if $(RUNS),--runs $(RUNS)) $(if $(PACE),--pace $(PACE)) \
 	  $(SEEDED) $(CLUSTERED) $(ARGS)
 
+ACTIONS ?= 500
+impatient: setup ## Play an impatient user in JupyterLab, for ACTIONS actions. SEED is the first seed. Needs Chromium.
+	AGENTBOOK_REQUIRE=browser $(MODULE) soak.impatient --actions $(ACTIONS) $(SEEDED) $(ARGS)
+
 ROUNDS ?= 10000
 KEYS ?= 500
 races: setup ## Race for ROUNDS sequence numbers and KEYS effect keys. Options: CLUSTER=1, and SEED for the keys.

@@ -1,0 +1,1 @@
+"""An impatient user edits, interrupts and reloads a notebook at random (`make soak NAME=impatient`)."""
