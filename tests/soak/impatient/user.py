@@ -28,6 +28,7 @@ from support.jupyter_lab import KERNEL, Lab, NotebookPage
 
 _NAME = "shop.ipynb"
 _NOTEBOOK = "jupyterapp.shell.currentWidget.content"
+_HAS_ENDED = "window.lastCommand.hasEnded"
 _WEIGHTS = {
     "run": 5, "edit": 4, "run_all": 4, "interrupt": 2, "restart": 1, "reload": 1, "clear_outputs": 1, "save": 1,
     "split": 2, "merge": 2, "move": 1, "nbstripout": 1, "answer": 6,
@@ -155,8 +156,7 @@ class User:
     def run(self, cell: Cell) -> None:
         definitions = range(shop.FIRST_MESSAGE) if self.has_new_kernel else []
         for position in [*definitions, cell.position]:
-            self._select(position)
-            self.notebook.command("notebook:run-cell")
+            self._begin("notebook:run-cell", position)
         self.has_new_kernel = False
         self.has_sent_follow_up_by_hand |= cell.is_follow_up
 
@@ -201,23 +201,21 @@ class User:
 
     def split(self, cell: Cell) -> None:
         """Split a message before its last line, and make that line a `%%turn` too."""
-        self._select(cell.position)
         cursor = {"line": cell.source.count("\n"), "column": 0}
-        self.page.evaluate(f"(cursor) => {_NOTEBOOK}.activeCell.editor.setCursorPosition(cursor)", cursor)
-        self._complete("notebook:split-cell-at-cursor")
+        editor = f"{_NOTEBOOK}.widgets[{cell.position}].editor"
+        self.page.evaluate(f"(cursor) => {editor}.setCursorPosition(cursor)", cursor)
+        self._complete("notebook:split-cell-at-cursor", cell.position)
         lines = cell.source.splitlines()
         self._type(cell.position + 1, f"{lines[0]}\n{lines[-1]}")
 
     def merge(self, cell: Cell) -> None:
         """Merge a `%%turn` with the one below, and delete the second magic, with or without the blank line."""
-        self._select(cell.position)
-        self._complete("notebook:merge-cell-below")
+        self._complete("notebook:merge-cell-below", cell.position)
         merged = self.cells()[cell.position].source
         self._type(cell.position, re.sub(r"\n\n%%turn.*", self.chance.choice(["", "\n"]), merged))
 
     def move(self, cell: Cell) -> None:
-        self._select(cell.position)
-        self._complete("notebook:move-cell-down")
+        self._complete("notebook:move-cell-down", cell.position)
 
     def nbstripout(self, cell: Cell) -> None:
         """Do what a commit and a checkout do: strip the saved file, and load it again."""
@@ -236,7 +234,9 @@ class User:
         self._answer_until(self._is_idle, "Hang: a cell stays busy without a question", may_continue=True)
         self._note("the last Run All")
         self._begin("notebook:run-all-cells")
-        self._answer_until(lambda: self.page.evaluate("ended"), "Hang: the last Run All stays busy without a question")
+        self._answer_until(
+            lambda: self.page.evaluate(_HAS_ENDED), "Hang: the last Run All stays busy without a question"
+        )
         self._answer_until(lambda: not self._lost_answers(), "Lost answer: the last Run All has not given it")
 
     def cells(self) -> list[Cell]:
@@ -335,18 +335,22 @@ class User:
             self._press(may_continue=False)
         return True
 
-    def _begin(self, command: str) -> None:
-        script = "(name) => { window.ended = false; jupyterapp.commands.execute(name).finally(() => (ended = true)); }"
-        self.page.evaluate(script, command)
+    def _begin(self, command: str, position: int = 0) -> None:
+        """Select a cell and start one of JupyterLab's commands, at once, because a card may take the focus."""
+        self.page.evaluate(
+            f"""() => {{
+                {_NOTEBOOK}.deselectAll();
+                {_NOTEBOOK}.activeCellIndex = {position};
+                const command = (window.lastCommand = {{ hasEnded: false }});
+                jupyterapp.commands.execute({command!r}).finally(() => (command.hasEnded = true));
+            }}"""
+        )
 
-    def _complete(self, command: str) -> None:
-        """Execute one of JupyterLab's commands to its end, and confirm its dialog."""
-        self._begin(command)
+    def _complete(self, command: str, position: int = 0) -> None:
+        """Execute a command to its end, and confirm its dialog."""
+        self._begin(command, position)
         confirm = "document.querySelector('.jp-Dialog .jp-mod-accept')?.click()"
-        self.page.wait_for_function(f"({confirm}, window.ended)", polling=50)
-
-    def _select(self, position: int) -> None:
-        self.page.evaluate(f"{_NOTEBOOK}.deselectAll(); {_NOTEBOOK}.activeCellIndex = {position}")
+        self.page.wait_for_function(f"({confirm}, {_HAS_ENDED})", polling=50)
 
     def _type(self, position: int, source: str) -> None:
         self.page.evaluate(f"(source) => {_NOTEBOOK}.widgets[{position}].model.sharedModel.setSource(source)", source)

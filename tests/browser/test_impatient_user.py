@@ -1,0 +1,7 @@
+"""One short seed of `make soak NAME=impatient`."""
+
+from soak.impatient.user import play
+
+
+def test_an_impatient_user_meets_no_hang_no_lost_answer_and_no_repeated_effect(browser, lab):
+    play(browser, lab, seed=310, actions=12)
