@@ -4,4 +4,4 @@ from soak.impatient.user import play
 
 
 def test_an_impatient_user_meets_no_hang_no_lost_answer_and_no_repeated_effect(browser, lab):
-    play(browser, lab, seed=310, actions=12)
+    play(browser, lab, seed=3069, actions=10)

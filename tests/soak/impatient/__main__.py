@@ -15,7 +15,7 @@ from playwright.sync_api import Error as BrowserError
 from soak.impatient.user import play
 from support.jupyter_lab import Lab, chromium
 
-ACTIONS_PER_SEED = 25
+ACTIONS_PER_SEED = 50
 
 
 def main() -> int:
