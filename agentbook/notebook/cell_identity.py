@@ -116,7 +116,7 @@ class Cell:
 
     def source_of(self, other: str | None) -> str:
         """Return the saved source of the cell with another lasting id, or "" if the file has no such cell."""
-        return self._sources.get(other, "") if is_lasting(other) and other != self.id else ""
+        return self.saved_as(other).source if is_lasting(other) and other != self.id else ""
 
     def is_held_by(self, other: str | None, text: str) -> bool:
         """Return whether the cell with the id `other` is known to be another one, and to have `text` still."""
@@ -130,10 +130,14 @@ class Cell:
         others = (cell for cell in self.saved if cell.id is None or cell.id not in (self.id, *deleted_cells))
         return Counter(cell.turn_text for cell in others if cell.turn_text)
 
+    def saved_as(self, cell: str | None) -> SavedCell:
+        """Return what the file has under an id, or an empty cell. An unsaved edit may have changed it since."""
+        return SavedCell(cell, self._sources.get(cell, ""))
+
     @property
-    def saved_turn(self) -> str:
-        """The `Origin.text` that this cell has in the file, which differs from its own after an unsaved edit."""
-        return SavedCell(self.id, self._sources.get(self.id, "")).turn_text
+    def is_unique(self) -> bool:
+        """True if the file has this cell as it is, and no equal one."""
+        return self.saved_as(self.id).source == self.source and self.count_saved(self.source) == 1
 
 
 first_cells: dict[str, Cell] = {}
@@ -144,7 +148,7 @@ starting_cells: dict[str, Cell] = {}
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Line:
+class TryLine:
     """The tries of a conversation that a ``%%turn`` cell has opened, oldest first. Each has an origin.
 
     Attributes:
@@ -170,35 +174,39 @@ class Line:
     def text(self) -> str:
         return self.origins[-1].text
 
+    @property
+    def cell_ids(self) -> set[str | None]:
+        """The ids of the cells that have started its tries, and of the one that this kernel has executed last."""
+        executed = [first_cells[self.id].id] if self.id in first_cells else []
+        return {*executed, *(origin.cell for origin in self.origins)}
+
     def has_cell_beside(self, cell: Cell) -> bool:
         """Return whether this kernel has executed the line's cell, which is another than `cell` and is still there."""
         return self.id in first_cells and cell.is_beside(first_cells[self.id])
 
     def has_saved_cell(self, cell: Cell, adopters: Iterable[str | None] = ()) -> bool:
         """Return whether the file has the id of the line's cell, or of one that has adopted the line, in a turn."""
-        ids = {*adopters, *(origin.cell for origin in self.origins)}
-        return any(_TURN.search(cell.source_of(other)) for other in ids)
+        return any(_TURN.search(cell.source_of(other)) for other in {*adopters, *self.cell_ids})
 
     def is_in_file(self, cell: Cell) -> bool:
         """Return whether the other saved cells have the line's id, or its text often enough for all equal lines."""
-        adopters = [first_cells[self.id].id] if self.id in first_cells else []
-        return self.has_saved_cell(cell, adopters) or cell.other_turns[self.text] >= self.equals
+        return self.has_saved_cell(cell) or cell.other_turns[self.text] >= self.equals
 
 
-def lines_of(runs: Iterable[RunSnapshot], cell: Cell) -> list[Line]:
+def lines_of(runs: Iterable[RunSnapshot], cell: Cell) -> list[TryLine]:
     """Group the tries of ``%%turn`` cells, and leave out those of other notebooks. The oldest line comes first."""
     tries: dict[str, list[RunSnapshot]] = {}
     for run in sorted(runs, key=lambda run: (try_number(run.run), run.created)):
         if whose(run.origin, cell.origin) != "other":
             tries.setdefault(first_try(run.run), []).append(run)
-    lines = list(map(Line, tries.values()))
+    lines = list(map(TryLine, tries.values()))
     texts = Counter(line.text for line in lines)
-    return [Line(line.tries, texts[line.text]) for line in lines]
+    return [TryLine(line.tries, texts[line.text]) for line in lines]
 
 
-def found_by_id(lines: Iterable[Line], cell: Cell, adopted: Collection[str]) -> list[Line]:
+def found_by_id(lines: Iterable[TryLine], cell: Cell, adopted: Collection[str]) -> list[TryLine]:
     """Return the lines that a cell with this id or name has started, executed or `adopted`."""
-    found: list[Line] = []
+    found: list[TryLine] = []
     for line in lines:
         seen = first_cells.get(line.id)
         has_executed = seen is not None and (seen.name, seen.page) == (cell.name, cell.page)
@@ -212,13 +220,15 @@ def found_by_id(lines: Iterable[Line], cell: Cell, adopted: Collection[str]) -> 
     return found
 
 
-def found_by_text(lines: Iterable[Line], cell: Cell, adopters: Mapping[str, Collection[str | None]]) -> list[Line]:
+def found_by_text(
+    lines: Iterable[TryLine], cell: Cell, adopters: Mapping[str, Collection[str | None]]
+) -> list[TryLine]:
     """Return the lines that have had a cell's text, except those that are known to be another cell's.
 
     Args:
         adopters: by line, the ids of the cells that have found it by this text before.
     """
-    texts = {cell.origin.text, cell.saved_turn} - {""}
+    texts = {cell.origin.text, cell.saved_as(cell.id).turn_text} - {""}
     equal = [line for line in lines if any(origin.text in texts for origin in line.origins)]
     if cell.id is None:
         return equal  # without ids, a cell is its text
@@ -231,17 +241,18 @@ def found_by_text(lines: Iterable[Line], cell: Cell, adopters: Mapping[str, Coll
     return [line for line in equal if line not in beside]
 
 
-def _is_another_cells(line: Line, cell: Cell, adopters: Collection[str | None]) -> bool:
+def _is_another_cells(line: TryLine, cell: Cell, adopters: Collection[str | None]) -> bool:
     if cell.origin.nameless:
-        return any(cell.is_held_by(other, "") for other in (*adopters, *(origin.cell for origin in line.origins)))
+        return any(cell.is_held_by(other, "") for other in (*adopters, *line.cell_ids))
     return line.has_cell_beside(cell) or line.has_saved_cell(cell, adopters)
 
 
-def lost_runs(lines: Sequence[Line], cell: Cell, message: object, *, may_be_any: bool) -> list[LostRun]:
+def lost_runs(lines: Sequence[TryLine], cell: Cell, message: str | None, *, may_be_any: bool) -> list[LostRun]:
     """Return the runs whose effects a cell inherits with a message that none of its own runs has had.
 
     Args:
         lines: the other conversations of the cell's agent.
+        message: the cell's message with its variables inserted, if that is a string.
         may_be_any: False if the cell is known to be an edit of its own run. It then inherits only from a run whose
             message it has, in whole or in part.
     """
@@ -249,7 +260,7 @@ def lost_runs(lines: Sequence[Line], cell: Cell, message: object, *, may_be_any:
         return []  # a program executes each cell once, and a terminal has no cells to go back to
     lines = [line for line in lines if line.newest.status != "purged" and line.id not in execution.opened]
     lines = [line for line in lines if whose(line.newest.origin, cell.origin) == "own"]
-    similar = [line for line in lines if any(_shares_lines(run, cell, message) for run in line.tries)]
+    similar = [line for line in lines if _is_similar(line, cell, message)]
     missing = [line for line in lines if may_be_any and not _is_present(line, cell)]
     lost = {line.id: line for line in (*similar, *missing)}
     for_good, recent = _settled([line for line in lines if line.id not in lost], cell)
@@ -265,23 +276,25 @@ def lost_runs(lines: Sequence[Line], cell: Cell, message: object, *, may_be_any:
     return found
 
 
-def _shares_lines(run: RunSnapshot, cell: Cell, message: object) -> bool:
-    """Return whether a copy, a split or a merge may have made one message from the other. None of them is reported."""
-    if run.origin is not None and run.origin.message == cell.origin.message:
+def _is_similar(line: TryLine, cell: Cell, message: str | None) -> bool:
+    """Return whether a copy, a split or a merge may have made a message from a line's. None of them is reported."""
+    if any(origin.message == cell.origin.message for origin in line.origins):
         return True
-    if not (isinstance(run.input, str) and isinstance(message, str)):
-        return False
-    before = _lines_in(run.input)
-    after = _lines_in(message)
-    is_top_half = run.input.startswith(f"{message} ")  # the cursor was inside a line
-    return before <= after or after <= before or is_top_half
+    sent = (run.input for run in line.tries if isinstance(run.input, str))
+    saved = (cell.saved_as(other).message for other in line.cell_ids - {cell.id})
+    return message is not None and any(_shares_lines(before, message) for before in {*sent, *saved} - {""})
+
+
+def _shares_lines(before: str, after: str) -> bool:
+    is_top_half = before.startswith(f"{after} ")  # the cursor was inside a line
+    return is_top_half or _lines_in(before) <= _lines_in(after) or _lines_in(after) <= _lines_in(before)
 
 
 def _lines_in(message: str) -> set[str]:
     return {line.strip() for line in message.splitlines()} - {""}  # a merge adds a blank line
 
 
-def _is_present(line: Line, cell: Cell) -> bool:
+def _is_present(line: TryLine, cell: Cell) -> bool:
     """Return whether a line's cell is known to be on the page, and to be another one."""
     if line.has_cell_beside(cell):
         return True
@@ -290,7 +303,7 @@ def _is_present(line: Line, cell: Cell) -> bool:
     return can_tell and line.is_in_file(cell)
 
 
-def _settled(lines: Iterable[Line], cell: Cell) -> tuple[set[str], set[str]]:
+def _settled(lines: Iterable[TryLine], cell: Cell) -> tuple[set[str], set[str]]:
     """Return what the answers in other cells have settled for good, and what they have settled in this kernel."""
     for_good: set[str] = set()
     recent: set[str] = set()
@@ -310,7 +323,7 @@ def has_replaced(current: str, earlier: RunSnapshot, *, in_run_all: bool) -> boo
     seen = first_cells.get(first_try(current))
     if seen is None or earlier.origin is None:
         return False
-    line = Line([earlier])
+    line = TryLine([earlier])
     now = replace(seen, saved=cells_of(Path(seen.origin.notebook)))
     if now.is_saved:
         return not (line.has_cell_beside(now) or line.is_in_file(now))

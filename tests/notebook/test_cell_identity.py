@@ -161,6 +161,16 @@ def test_new_ids_send_nothing(page, stores_ids, restarts):
         assert page.news("request") == [], change
 
 
+def test_a_renumbered_follow_up_stays_with_its_conversation_below_another(page):
+    page.add(turn("hello"), "%followup refund 1", "assert not question()", turn("goodbye"))
+    page.run()
+    assert page.news() == ["refund 1"]
+    page.cells.append(page.cells.pop(1))
+    page.strip()
+    page.run()
+    assert page.news("request") == []
+
+
 def test_a_cell_that_has_found_its_run_keeps_it_through_an_edit_that_is_not_saved(page):
     page.add("pass", turn("refund 1"))
     page.run()
@@ -200,6 +210,13 @@ def split(page):
     page.cells[1].source = "pass"
 
 
+def reword_save_and_split(page):
+    page.cells[0].source = turn("Now refund 1\nThanks.")
+    page.save()
+    page.add(turn("Now refund 1"), at=0)
+    page.cells[1].source = "pass"
+
+
 def merge(page):
     page.cells[0] = PageCell(turn("Hello.\n\nrefund 1\n\nThanks."))
 
@@ -213,7 +230,8 @@ def retype(page):
 @pytest.mark.parametrize(
     ("change", "agent"),
     [
-        *((change, "ours") for change in (reword_in_a_file_without_ids, take_a_neighbours_id, split, merge, retype)),
+        *((change, "ours") for change in (reword_in_a_file_without_ids, take_a_neighbours_id, retype)),
+        *((change, "ours") for change in (split, reword_save_and_split, merge)),
         *((reword_and_strip, agent) for agent in ("ours", "theirs")),
     ],
 )

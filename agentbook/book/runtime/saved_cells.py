@@ -27,9 +27,14 @@ class SavedCell(NamedTuple):
     source: str
 
     @property
+    def message(self) -> str:
+        """The text of a ``%%turn`` cell, or "" for any other cell."""
+        return self.source.partition("\n")[2].strip() if self.source.startswith("%%turn") else ""
+
+    @property
     def turn_text(self) -> str:
-        """The `Origin.text` of a ``%%turn`` cell, or "" for any other cell."""
-        return text_token(self.source.partition("\n")[2].strip()) if self.source.startswith("%%turn") else ""
+        """The digest of the `message`, as in `Origin.text`, or ""."""
+        return self.message and text_token(self.message)
 
 
 class Match(NamedTuple):
