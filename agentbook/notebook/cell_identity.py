@@ -192,6 +192,14 @@ class TryLine:
         """Return whether the other saved cells have the line's id, or its text often enough for all equal lines."""
         return self.has_saved_cell(cell) or cell.other_turns[self.text] >= self.equals
 
+    def is_present(self, cell: Cell) -> bool:
+        """Return whether the line's cell is known to be on the page, and to be another one than `cell`."""
+        if self.has_cell_beside(cell):
+            return True
+        # Unless the file can show which cell this is, an unsaved one may be an edit of any saved cell.
+        can_tell = (cell.id is not None and cell.file_stores_ids) or cell.count_saved(cell.source) > 0
+        return can_tell and self.is_in_file(cell)
+
 
 def lines_of(runs: Iterable[RunSnapshot], cell: Cell) -> list[TryLine]:
     """Group the tries of ``%%turn`` cells, and leave out those of other notebooks. The oldest line comes first."""
@@ -261,7 +269,7 @@ def lost_runs(lines: Sequence[TryLine], cell: Cell, message: str | None, *, may_
     lines = [line for line in lines if line.newest.status != "purged" and line.id not in execution.opened]
     lines = [line for line in lines if whose(line.newest.origin, cell.origin) == "own"]
     similar = [line for line in lines if _is_similar(line, cell, message)]
-    missing = [line for line in lines if may_be_any and not _is_present(line, cell)]
+    missing = [line for line in lines if may_be_any and not line.is_present(cell)]
     lost = {line.id: line for line in (*similar, *missing)}
     for_good, recent = _settled([line for line in lines if line.id not in lost], cell)
     has_file = cell.origin.notebook.endswith(".ipynb") and Path(cell.origin.notebook).exists()
@@ -294,15 +302,6 @@ def _lines_in(message: str) -> set[str]:
     return {line.strip() for line in message.splitlines()} - {""}  # a merge adds a blank line
 
 
-def _is_present(line: TryLine, cell: Cell) -> bool:
-    """Return whether a line's cell is known to be on the page, and to be another one."""
-    if line.has_cell_beside(cell):
-        return True
-    # Unless the file can show which cell this is, an unsaved one may be an edit of any saved cell.
-    can_tell = (cell.id is not None and cell.file_stores_ids) or cell.count_saved(cell.source) > 0
-    return can_tell and line.is_in_file(cell)
-
-
 def _settled(lines: Iterable[TryLine], cell: Cell) -> tuple[set[str], set[str]]:
     """Return what the answers in other cells have settled for good, and what they have settled in this kernel."""
     for_good: set[str] = set()
@@ -326,6 +325,6 @@ def has_replaced(current: str, earlier: RunSnapshot, *, in_run_all: bool) -> boo
     line = TryLine([earlier])
     now = replace(seen, saved=cells_of(Path(seen.origin.notebook)))
     if now.is_saved:
-        return not (line.has_cell_beside(now) or line.is_in_file(now))
+        return not line.is_present(now)
     has_just_run = line.id in first_cells and execution.timing.was_queued_with(first_cells[line.id].timing)
     return in_run_all and not has_just_run

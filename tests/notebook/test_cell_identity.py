@@ -171,8 +171,9 @@ def test_a_renumbered_follow_up_stays_with_its_conversation_below_another(page):
     assert page.news("request") == []
 
 
-def test_a_cell_that_has_found_its_run_keeps_it_through_an_edit_that_is_not_saved(page):
-    page.add("pass", turn("refund 1"))
+@pytest.mark.parametrize("options", ["", "--run stripped"])
+def test_a_stripped_cell_that_is_edited_before_it_runs_again_starts_a_try(page, options):
+    page.add("pass", turn("refund 1", options))
     page.run()
     assert page.news() == ["refund 1"]
     page.strip()

@@ -83,16 +83,13 @@ def runs_a_renumbered_follow_up_alone(user: User, action: str, cell: Cell) -> bo
     return action == "run" and cell.is_follow_up and user.answered_follow_up not in (cell.id, None)
 
 
-def changes_id_and_text_of_a_named_run(user: User, action: str, cell: Cell) -> bool:
-    """The first cell of a `--run` sends a further message if both its id and its text change."""
+def splits_or_merges_a_named_run(user: User, action: str, cell: Cell) -> bool:
+    """The first cell of a `--run` sends a further message after a split or a merge."""
     touched = user.cells()[cell.position : cell.position + 2] if action == "merge" else [cell]
-    is_named = any("--run" in each.source for each in touched)
-    if action == "nbstripout":
-        return user.has_reworded_named_run
-    return is_named and (action in ("split", "merge") or (action == "edit" and user.has_stripped))
+    return action in ("split", "merge") and any("--run" in each.source for each in touched)
 
 
-LIMITS = (splits_and_rewords_before_a_save, runs_a_renumbered_follow_up_alone, changes_id_and_text_of_a_named_run)
+LIMITS = (splits_and_rewords_before_a_save, runs_a_renumbered_follow_up_alone, splits_or_merges_a_named_run)
 """All that the user avoids. Add a limit only if docs/reference/cells.md states it."""
 
 
@@ -112,8 +109,6 @@ class User:
         self.history: list[str] = []
         self.unsaved: set[tuple[str, str]] = set()
         self.answered_follow_up: str | None = None
-        self.has_stripped = False
-        self.has_reworded_named_run = False
         self.has_sent_follow_up_by_hand = False
         self.has_new_kernel = True
         self._started = time.monotonic()
@@ -167,7 +162,6 @@ class User:
         new = self.chance.choice([word for word in words if word != old])
         self._note(f"  {old} -> {new}")
         self._type(cell.position, cell.source.replace(old, new, 1))
-        self.has_reworded_named_run |= "--run" in cell.source
         if self.chance.random() < 0.5 and not any(limit(self, "run", cell) for limit in LIMITS):
             self._note("  and run it")
             self.run(cell)
@@ -222,7 +216,6 @@ class User:
         self.save(cell)
         subprocess.run([sys.executable, "-m", "nbstripout", self.folder / _NAME], check=True)
         self._complete("docmanager:reload")
-        self.has_stripped = True
 
     def answer(self, _: Cell) -> None:
         self._await_question()
@@ -289,7 +282,6 @@ class User:
 
     def _await_question(self) -> None:
         def is_idle_or_asks() -> bool:
-            # A queued follow-up refers the user to the question on an earlier card.
             has_question = self._find_answer(may_continue=True) is not None
             return self._is_idle() or (
                 has_question and self._busy_cell().locator(".agentbook-chat:visible").count() > 0
