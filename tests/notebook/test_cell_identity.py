@@ -11,8 +11,6 @@ import pytest
 from support.agents.ledger import Ledger
 from support.kernels import FORGET
 
-pytestmark = pytest.mark.rule("a-cell-finds-its-run-by-its-text")
-
 # The model makes the calls that the last message names, and words each of them differently every time.
 AGENTS = '''
 import re, time, pydantic_ai
@@ -142,6 +140,7 @@ def shift(page):
     page.strip()
 
 
+@pytest.mark.rule("a-cell-finds-its-run-by-its-text")
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("stores_ids", [False, True])
 def test_new_ids_send_nothing(page, stores_ids, restarts):
