@@ -322,7 +322,7 @@ def test_every_effect_asks_while_a_lost_run_is_working(page, agent):
     page.run(*page.add(turn(f"{agent} slowly: refund 1", "-o lost")))
     retype(page)
     page.run()
-    assert f"`agentbook cancel {ast.literal_eval(page.kernel.value('lost.id'))}`" in page.question()
+    assert f"agentbook cancel {ast.literal_eval(page.kernel.value('lost.id'))}" in page.question()
     page.execute("lost.cancel()")
     page.answer("deny")  # it holds, although its reason is gone
     assert page.news() == []

@@ -102,6 +102,18 @@ def test_an_interrupted_wait_is_saved_with_the_calls_so_far_and_its_pause(kernel
     assert_saved_once(cell, "Paused, because its cell was interrupted")
 
 
+@pytest.mark.rule("a-waiting-cell-shows-its-card")
+def test_a_follow_up_that_waits_behind_a_question_shows_it(kernel, run):
+    assert not kernel.execute(f"%%turn asker --run {run}\nRefund.").errors
+    assert not kernel.execute(f"assert book.get({run!r}).pending(DEADLINE)").errors
+    cell = kernel.begin(f"%followup {run} --wait Thanks.", allow_stdin=False)
+    kernel.until(lambda: cell.cards and kernel.told(cell.cards[0]))
+    snapshot = kernel.until(lambda: [told for told in kernel.told(cell.cards[0]) if told["type"] == "snapshot"])[0]
+    kernel.interrupt()
+    cell.wait()
+    assert [ask["kind"] for ask in snapshot["chat"]["asks"]] == ["approval"]
+
+
 def test_a_failed_wait_is_saved_with_its_reason(kernel, run):
     code = f"book.get({run!r}).cancel('not needed')"
     cell = kernel.begin(f"run = book.start(holder, 'never', run_id={run!r})\ndisplay(run)\n{code}\nrun.wait()")

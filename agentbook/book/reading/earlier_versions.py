@@ -100,6 +100,8 @@ async def _earlier_call(connection: Connection, run: RunSnapshot, question: str)
     taken = {*run.as_try.dismissed, *await _kept_by_answers(connection, run, calls)}
     progress = await _progress_of(connection, run, calls)
     inherited = progress.unused_inherited()
+    # A cell that may be another one's has no earlier call that is known to be for its message.
+    is_in_doubt = any(effect.source in asked.may_replace for effect in inherited)
     by_maker: dict[str, list[CallOfEarlierTry]] = {}
     for effect in (*inherited, *progress.unmatched()):
         if effect.source in asked.may_replace and effect.source not in taken:
@@ -115,7 +117,7 @@ async def _earlier_call(connection: Connection, run: RunSnapshot, question: str)
         for effect in effects:
             call = by_source.get(effect.source)
             if call is not None:
-                is_same_message = effect not in inherited and _message_of(call, made, run.as_try) == message
+                is_same_message = not is_in_doubt and _message_of(call, made, run.as_try) == message
                 candidates.append(_compare(asked, effect, call, is_same_message=is_same_message))
         candidates.sort(key=lambda found: (found.version.is_same_message, found.likeness))
         best += candidates[-1:]

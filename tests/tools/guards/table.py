@@ -484,6 +484,13 @@ GUARDS = (
         "live/book/test_tries.py::test_a_running_try_is_replaced_after_its_unsafe_call_and_starts_no_other",
     ),
     Guard(
+        "tries: an effect of a lost run makes a call ask",
+        "reuse/tries.py",
+        "[*repeats, *inherited, ",
+        "[*repeats, ",
+        "notebook/test_cell_identity.py::test_a_kept_effect_asks_again_after_an_edit_and_after_another_loss",
+    ),
+    Guard(
         "state: a call equals only calls that start from an equal state",
         "reuse/originals.py",
         "tool_input if starts_from is None else [tool_input, starts_from]",
