@@ -21,9 +21,9 @@ from pathlib import Path
 from agentbook.base.ids import first_try, try_number
 from agentbook.base.optional_libraries import kernel_request
 from agentbook.book.runtime.notebook_origin import cell_named_in, here, is_unattended, whose
-from agentbook.book.runtime.saved_cells import SavedCell, cells_of, is_lasting
+from agentbook.book.runtime.saved_cells import SavedCell, bare_lines, cells_of, is_lasting, lines_of_text_file
 from agentbook.durable.runs.snapshots import Origin, RunSnapshot
-from agentbook.notebook.executed_cells import Timing, deleted_cells, execution, trail
+from agentbook.notebook.executed_cells import Timing, deleted_cells, execution, sources, trail
 from agentbook.reuse.earlier_runs import LostRun
 
 _TURN = re.compile(r"""%%turn\b|['"]turn['"]""")
@@ -45,7 +45,9 @@ class Cell:
     Attributes:
         name: its `name_in_kernel`.
         page: the front end's session, which changes when the browser reloads the page.
+        number: how many cells the kernel had executed, including this one.
         saved: the cells of the notebook's file.
+        saved_lines: the lines of that file instead, if jupytext has stored it as text.
     """
 
     origin: Origin
@@ -53,13 +55,17 @@ class Cell:
     source: str
     page: object
     timing: Timing
+    number: int
     saved: tuple[SavedCell, ...]
+    saved_lines: frozenset[str]
 
     @classmethod
     def executing(cls, origin: Origin | None = None) -> Cell:
         origin = origin or executing_cell()
         page = kernel_request().get("header", {}).get("session")
-        return cls(origin, name_in_kernel(), execution.source, page, execution.timing, cells_of(Path(origin.notebook)))
+        path = Path(origin.notebook)
+        executed = name_in_kernel(), execution.source, page, execution.timing, len(sources)
+        return cls(origin, *executed, cells_of(path), lines_of_text_file(path))
 
     @property
     def id(self) -> str | None:
@@ -72,6 +78,13 @@ class Cell:
     @property
     def has_position_as_id(self) -> bool:
         return self.id is not None and not self.has_lasting_id
+
+    @property
+    def may_be_new(self) -> bool:
+        """True if a checkout may have put this cell into the place of another one, whose id it then has."""
+        return self.has_position_as_id and any(
+            it == SavedCell(self.id, self.source) and not it.has_run for it in self.saved
+        )
 
     @cached_property
     def _sources(self) -> dict[str | None, str]:
@@ -100,9 +113,10 @@ class Cell:
         """Return whether a cell that this kernel has executed is another one, and is still on the page."""
         if earlier.name == self.name or earlier.page != self.page or earlier.id in deleted_cells:
             return False
-        if not self.count_saved(earlier.source):
+        if not (self.count_saved(earlier.source) or bare_lines(earlier.source) <= self.saved_lines):
             was_unsaved = all(cell.source != earlier.source for cell in earlier.saved)
-            return was_unsaved and earlier.saved == self.saved  # a save since then would have included it
+            is_unchanged = (earlier.saved, earlier.saved_lines) == (self.saved, self.saved_lines)
+            return was_unsaved and is_unchanged  # a save since then would have included it
         if earlier.id is None or not self.is_saved:
             return True
         # The page may have loaded the file since, in which the earlier cell may have another id.
@@ -110,9 +124,9 @@ class Cell:
         return self._sources.get(earlier.id) == earlier.source and not is_renumbered
 
     def _has_shifted_since(self, earlier: Cell) -> bool:
-        sources = {cell.source for cell in earlier.saved}
+        known = {cell.source for cell in earlier.saved}
         changed = set(self.saved).difference(earlier.saved)
-        return any(cell.source in sources and not is_lasting(cell.id) for cell in changed)
+        return any(cell.source in known and not is_lasting(cell.id) for cell in changed)
 
     def source_of(self, other: str | None) -> str:
         """Return the saved source of the cell with another lasting id, or "" if the file has no such cell."""
@@ -205,9 +219,8 @@ def lines_of(runs: Iterable[RunSnapshot], cell: Cell) -> list[TryLine]:
     """Group the tries of ``%%turn`` cells, and leave out those of other notebooks. The oldest line comes first."""
     tries: dict[str, list[RunSnapshot]] = {}
     for run in sorted(runs, key=lambda run: (try_number(run.run), run.created)):
-        if whose(run.origin, cell.origin) != "other":
-            tries.setdefault(first_try(run.run), []).append(run)
-    lines = list(map(TryLine, tries.values()))
+        tries.setdefault(first_try(run.run), []).append(run)
+    lines = [TryLine(found) for found in tries.values() if whose(found[-1].origin, cell.origin) != "other"]
     texts = Counter(line.text for line in lines)
     return [TryLine(line.tries, texts[line.text]) for line in lines]
 
@@ -222,8 +235,8 @@ def found_by_id(lines: Iterable[TryLine], cell: Cell, adopted: Collection[str]) 
         if not (has_executed or has_started or line.id in adopted):
             continue
         has_other_text = line.text != cell.origin.text
-        has_moved = line.has_cell_beside(cell) or (has_other_text and line.is_in_file(cell))
-        if not (cell.has_position_as_id and has_moved):
+        is_another = line.has_cell_beside(cell) or (has_other_text and (cell.may_be_new or line.is_in_file(cell)))
+        if not (cell.has_position_as_id and is_another):
             found.append(line)
     return found
 
@@ -295,11 +308,7 @@ def _is_similar(line: TryLine, cell: Cell, message: str | None) -> bool:
 
 def _shares_lines(before: str, after: str) -> bool:
     is_top_half = before.startswith(f"{after} ")  # the cursor was inside a line
-    return is_top_half or _lines_in(before) <= _lines_in(after) or _lines_in(after) <= _lines_in(before)
-
-
-def _lines_in(message: str) -> set[str]:
-    return {line.strip() for line in message.splitlines()} - {""}  # a merge adds a blank line
+    return is_top_half or bare_lines(before) <= bare_lines(after) or bare_lines(after) <= bare_lines(before)
 
 
 def _settled(lines: Iterable[TryLine], cell: Cell) -> tuple[set[str], set[str]]:
@@ -315,6 +324,13 @@ def _settled(lines: Iterable[TryLine], cell: Cell) -> tuple[set[str], set[str]]:
         for_good.update(item for item, was_gone in settled.items() if was_gone)
         recent.update(settled if start is not None else ())
     return for_good, recent
+
+
+def has_run_down_from(first: Cell) -> bool:
+    """Return whether the saved cells from `first` to the executing one have just run, in their order and alone."""
+    executed = sources[first.number - 1 :]
+    saved = [cell.source for cell in cells_of(Path(executing_cell().notebook)) if cell.source]
+    return any(saved[start : start + len(executed)] == executed for start in range(len(saved)))
 
 
 def has_replaced(current: str, earlier: RunSnapshot, *, in_run_all: bool) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import json
+import textwrap
 import uuid
 from dataclasses import dataclass, field
 
@@ -89,7 +90,13 @@ class Page:
 
     def save(self):
         cells = [{"cell_type": "code", "source": cell.source, "id": self.stores_ids and cell.id} for cell in self.cells]
-        self._path.write_text(json.dumps({"cells": cells}), encoding="utf-8")
+        script = "".join("# %%\n" + textwrap.indent(cell.source + "\n", "# ") for cell in self.cells)
+        self._path.write_text(script if self._path.suffix == ".py" else json.dumps({"cells": cells}), encoding="utf-8")
+
+    def open_with_jupytext(self):
+        self._path = self._path.with_suffix(".py")
+        self.execute(f"os.environ['JPY_SESSION_NAME'] = {str(self._path)!r}")
+        self.renew_ids()
 
     def strip(self):
         """Number the cells as nbstripout does, and load that file."""
@@ -160,6 +167,19 @@ def test_new_ids_send_nothing(page, stores_ids, restarts):
         assert page.news("request") == [], change
 
 
+@pytest.mark.parametrize("keeps_its_id", [False, True])
+def test_a_follow_up_that_a_checkout_has_reworded_asks_when_the_user_steps_down_to_it(page, keeps_its_id):
+    page.add(turn("hello"), "%followup refund 1")
+    page.strip()
+    page.run()
+    assert page.news() == ["refund 1"]
+    page.cells[1].source += "!"
+    page.add(*([] if keeps_its_id else ["pass"]), at=0)
+    page.strip()
+    page.run(*page.cells)
+    assert page.question("[(answer.name, answer.is_default) for answer in it.answers][0]") == ("keep", False)
+
+
 def test_a_renumbered_follow_up_stays_with_its_conversation_below_another(page):
     page.add(turn("hello"), "%followup refund 1", "assert not question()", turn("goodbye"))
     page.run()
@@ -193,6 +213,20 @@ def reword_in_a_file_without_ids(page):
     page.renew_ids()
     page.restart()
     page.cells[0].source += "!"
+
+
+def reword_a_text_file_and_reload_it(page):
+    page.open_with_jupytext()
+    page.run()
+    assert page.news("request") == []
+    page.cells[0].source += "!"
+    page.renew_ids()
+
+
+def reword_between_two_strips(page):
+    page.strip()
+    page.run()
+    reword_and_strip(page)
 
 
 def take_a_neighbours_id(page):
@@ -231,6 +265,7 @@ def retype(page):
     ("change", "agent"),
     [
         *((change, "ours") for change in (reword_in_a_file_without_ids, take_a_neighbours_id, retype)),
+        *((change, "ours") for change in (reword_a_text_file_and_reload_it, reword_between_two_strips)),
         *((change, "ours") for change in (split, reword_save_and_split, merge)),
         *((reword_and_strip, agent) for agent in ("ours", "theirs")),
     ],

@@ -10,6 +10,7 @@ import functools
 import json
 import re
 import threading
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -22,9 +23,13 @@ _POSITION = re.compile(r"\d{1,4}")
 """An id that nbstripout has written. A front end's own ids have at least eight characters."""
 
 
-class SavedCell(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class SavedCell:
+    """A cell of a notebook's file. `has_run` is True if it has an execution count, which nbstripout removes."""
+
     id: str | None
     source: str
+    has_run: bool = field(default=False, compare=False)
 
     @property
     def message(self) -> str:
@@ -68,7 +73,23 @@ def _read(notebook: Path, _version: object) -> tuple[SavedCell, ...]:
 
 def _saved_cell(cell: dict[str, Any]) -> SavedCell:
     source = "".join(cell["source"]) if cell["cell_type"] == "code" else ""
-    return SavedCell(str(cell["id"]) if cell.get("id") else None, _normalized(source))
+    cell_id = str(cell["id"]) if cell.get("id") else None
+    return SavedCell(cell_id, _normalized(source), cell.get("execution_count") is not None)
+
+
+def lines_of_text_file(notebook: Path) -> frozenset[str]:
+    """Return the `bare_lines` of a notebook that jupytext stores as text, or none for any other."""
+    if notebook.suffix in ("", ".ipynb"):
+        return frozenset()
+    try:
+        return bare_lines(notebook.read_text("utf-8", errors="replace"))
+    except OSError:
+        return frozenset()
+
+
+def bare_lines(text: str) -> frozenset[str]:
+    """Return the lines that are not blank, without the comment signs with which jupytext hides a magic."""
+    return frozenset(line.lstrip("# \t").rstrip() for line in text.splitlines()) - {""}
 
 
 def _normalized(source: str) -> str:
@@ -102,7 +123,7 @@ class Editor:
         self._lock = threading.Lock()
         self._session: object = None
         self._requests: set[str] = set()
-        self._sources: dict[str, str] = {}  # in the order of their latest execution
+        self._sources: dict[str, str] = {}
         self._matches: dict[str, Match] = {}
 
     def note(self, request: dict[str, Any]) -> str | None:
@@ -119,7 +140,6 @@ class Editor:
                 self._session = session
                 self._sources.clear()
                 self._matches.clear()
-            self._sources.pop(uri, None)
             self._sources[uri] = _normalized(request["content"].get("code", ""))
         return uri
 
@@ -157,16 +177,6 @@ class Editor:
                 return None
         is_same_magic = source.startswith("%") and source.split()[:1] == saved.source.split()[:1]
         return saved.id if is_same_magic else None
-
-    def has_run_down_from(self, uri: str, notebook: Path) -> bool:
-        """Return whether the file's cells from this one on have just been executed in their order, as in Run All."""
-        with self._lock:
-            uris = list(self._sources)
-        if uri not in uris:
-            return False
-        ids = [self.id_of(executed, notebook) or "" for executed in uris[uris.index(uri) :]]
-        saved = [cell.id for cell in cells_of(notebook) if cell.source]
-        return ids[0] in saved and saved[saved.index(ids[0]) :][: len(ids)] == ids
 
     def _with_source(self, uri: str, cells: tuple[SavedCell, ...]) -> Match | None:
         source = self._sources[uri]
