@@ -328,9 +328,11 @@ def _settled(lines: Iterable[TryLine], cell: Cell) -> tuple[set[str], set[str]]:
 
 def has_run_down_from(first: Cell) -> bool:
     """Return whether the saved cells from `first` to the executing one have just run, in their order and alone."""
+    cell = Cell.executing()
     executed = sources[first.number - 1 :]
-    saved = [cell.source for cell in cells_of(Path(executing_cell().notebook)) if cell.source]
-    return any(saved[start : start + len(executed)] == executed for start in range(len(saved)))
+    saved = [each for each in cell.saved if each.source]
+    ends = [end for end, each in enumerate(saved, 1) if each.id in (None, cell.id)]
+    return any([each.source for each in saved[:end]][-len(executed) :] == executed for end in ends)
 
 
 def has_replaced(current: str, earlier: RunSnapshot, *, in_run_all: bool) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import secrets
 from contextlib import closing
 from pathlib import Path
 
@@ -116,6 +117,10 @@ def open_cells(lab, window, request):
     def opened(*cells):
         sources = [request.module.AGENTS, *cells]
         if window.notebook is not None:
+            # In one notebook, the new cells would count as versions of the previous test's, and would ask.
+            previous = lab.notebooks / window.notebook.name
+            window.notebook.rename(f"test-{secrets.token_hex(4)}.ipynb")
+            previous.hardlink_to(lab.notebooks / window.notebook.name)
             window.notebook.replace_cells(sources)
             return window.notebook
         name = f"{re.sub('[^a-z]+', '-', request.node.name)[-60:]}.ipynb"

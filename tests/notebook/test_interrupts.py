@@ -168,8 +168,10 @@ def test_a_restart_or_an_interrupt_loses_no_answer_and_repeats_no_effect(kernel,
     case = f"{kind}-{place}-{event}"
     ledger = Ledger(kernel.folder / "ledger")
 
+    (kernel.folder / f"{case}.ipynb").touch()  # in one notebook, a case would ask about the effects of the others
+
     def notebook(to):
-        cells = {"agent": TOOLS + AGENTS[kind]}
+        cells = {"agent": f"{TOOLS}{AGENTS[kind]}os.environ['JPY_SESSION_NAME'] = '{case}.ipynb'"}
         if magic == "turn":
             return cells | {case: f"%%turn agent --wait -o run\nPay {case} {to}"}
         return cells | {f"{case}-0": f"%%turn agent --wait -o run\n{case}", case: f"%followup --wait Pay {case} {to}"}
