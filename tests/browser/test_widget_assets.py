@@ -21,7 +21,7 @@ import ipywidgets
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook.notebook import widgets
 
-@tool(replay="unsafe")
+@tool(replay="safe")  # an effect would ask after a cell is deleted
 def refund(order: int) -> str:
     """Refund an order in full."""
     return "ok"
