@@ -149,7 +149,8 @@ def test_a_wait_fails_at_a_question_unless_the_notebook_answers_it(tmp_path):
     output = run_in_ci(tmp_path / "laptop", tmp_path / "ci").stdout
 
     assert f"{len(UNANSWERED)} failed, {len(notebook.cells) - len(UNANSWERED)} passed" in output, output
-    errors = output.split("no user can answer under")[1:]
+    reports = output.partition("short test summary info")[0]  # in CI, that summary repeats each error in full
+    errors = reports.split("no user can answer under")[1:]
     for error, expected in zip(errors, UNANSWERED.values(), strict=True):
         assert expected in error.partition("Answer in code")[0]
     assert "refund" not in (tmp_path / "ci/notebooks/ledger.txt").read_text("utf-8")
