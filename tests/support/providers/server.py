@@ -45,6 +45,7 @@ class ModelServer:
 
     Args:
         respond: chooses each answer from the request's path and body instead.
+        keeps_alive: False ends each connection with its reply, for a client that nothing closes.
 
     Attributes:
         routes: by path, a function of the request's bytes that answers anything but a conversation. It returns a dict,
@@ -52,7 +53,7 @@ class ModelServer:
         tunnels: the hosts that clients with `real_hosts` have connected to. Only those of providers are answered.
     """
 
-    def __init__(self, respond: Callable[[str, dict], Item] | None = None) -> None:
+    def __init__(self, respond: Callable[[str, dict], Item] | None = None, *, keeps_alive: bool = True) -> None:
         self._respond = respond
         self.asked: list[Asked] = []
         self.routes: dict[str, Callable[[bytes], dict | tuple]] = {}
@@ -67,6 +68,11 @@ class ModelServer:
             def handle(self) -> None:
                 with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):  # its client was killed
                     super().handle()
+
+            def end_headers(self) -> None:
+                if not keeps_alive:
+                    self.send_header("Connection", "close")
+                super().end_headers()
 
             def do_CONNECT(self) -> None:
                 host = self.path.rpartition(":")[0]

@@ -1,6 +1,5 @@
 """An evaluator's model requests are recorded, and replayed in an empty book without the provider."""
 
-import gc
 from dataclasses import dataclass
 
 import openai
@@ -16,10 +15,7 @@ import agentbook
 from agentbook import Agent, ConfigError, ScriptedModel
 from agentbook.base.errors import NotRecorded
 
-pytestmark = [
-    pytest.mark.usefixtures("live_afterwards"),
-    pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning"),  # `LLMJudge` never closes its model's client
-]
+pytestmark = pytest.mark.usefixtures("live_afterwards")
 
 MODEL = "openai-chat:gpt-4o"
 
@@ -60,12 +56,11 @@ def judge_server(monkeypatch):
             return Answer("", (Call("final_result", {"reason": "It is.", "pass": True, "score": 1}),))
         return Answer("Yes.")
 
-    server = ModelServer(respond)
+    server = ModelServer(respond, keeps_alive=False)  # `LLMJudge` never closes its model's client
     for name, value in server.environment.items():
         monkeypatch.setenv(name, value)
     yield server
     server.close()
-    gc.collect()
 
 
 def score(book, judge, answer="You are welcome."):
