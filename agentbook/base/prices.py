@@ -271,10 +271,12 @@ def _searches(reply: Json) -> float:
         return reported
     searches = sum(_at(item, "action.type") == "search" for item in _objects(reply.get("output")))
     for candidate in _objects(reply.get("candidates")):
-        if str(reply.get("modelVersion")).startswith("gemini-2"):  # it bills a prompt with sources, not each query
-            searches += bool(_at(candidate, "groundingMetadata.groundingChunks"))
+        queries = _at(candidate, "groundingMetadata.webSearchQueries") or ()
+        sources = _at(candidate, "groundingMetadata.groundingChunks")  # a fetched page or a file is a source too
+        if str(reply.get("modelVersion")).startswith("gemini-2"):  # it bills a search with sources, not each query
+            searches += bool(queries and sources)
         else:
-            searches += len(_at(candidate, "groundingMetadata.webSearchQueries") or ())
+            searches += len(queries)
     return searches
 
 

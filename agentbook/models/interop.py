@@ -12,9 +12,10 @@ from agentbook.models.provider import parts_of_model
 from agentbook.models.provider_client import keyless_model, on_this_loop, secrets_of
 from agentbook.models.provider_messages import (
     CallSeparator,
-    check_complete,
     check_failure,
+    check_stream_ended,
     content_of,
+    failure_of,
     preview_activity,
     recordable_message,
     recordable_request,
@@ -28,9 +29,10 @@ __all__ = [
     "CallSeparator",
     "Meter",
     "arguments_of",
-    "check_complete",
     "check_failure",
+    "check_stream_ended",
     "content_of",
+    "failure_of",
     "keyless_model",
     "on_this_loop",
     "parts_of_model",

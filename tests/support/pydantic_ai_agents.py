@@ -37,7 +37,8 @@ class Shop:
         if round_ < len(self.rounds):
             return ModelResponse([ToolCallPart(name, {"cents": 5}) for name in self.rounds[round_].split()])
         told = [str(part.content) for each in messages if each.kind == "request" for part in each.parts]
-        return ModelResponse([TextPart(", ".join(told))])
+        without_notices = (text for text in told if not text.startswith("<system>"))  # such as that of a hidden tool
+        return ModelResponse([TextPart(", ".join(without_notices))])
 
     async def stream(self, messages, info):
         for at, part in enumerate((await self.reply(messages, info)).parts):

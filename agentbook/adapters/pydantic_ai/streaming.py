@@ -14,19 +14,22 @@ from dataclasses import replace
 from typing import Any
 
 import anyio
-from pydantic_ai import ModelHTTPError, ModelResponse, ModelResponseStreamEvent
-from pydantic_ai.models import Model, StreamedResponse
+from pydantic_ai import ModelHTTPError, ModelResponse, ModelResponseStreamEvent, UserError
+from pydantic_ai.exceptions import ContentFilterError, ModelConnectionError, ModelRequestTimeout
+from pydantic_ai.models import Model, ModelRequestParameters, StreamedResponse
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.wrapper import WrapperModel
+from pydantic_ai.settings import ModelSettings
 
 from agentbook import ModelError
 from agentbook.adapters.api import AgentSession, Scope, stream_proxy
 from agentbook.models.interop import (
     CallSeparator,
     Meter,
-    check_complete,
     check_failure,
+    check_stream_ended,
+    failure_of,
     on_this_loop,
     preview_activity,
     text_of,
@@ -35,34 +38,40 @@ from agentbook.models.interop import (
 Events = AsyncIterator[ModelResponseStreamEvent]
 
 _STREAM_REFUSED = (400, 403, 404, 405, 406, 415, 422, 501)
-"""HTTP statuses after which a request is retried without streaming, since the provider may reject only streams."""
+"""HTTP statuses with which a provider may reject only streams."""
+
+
+class BrokenStream(ModelError):
+    """A stream that agentbook has added failed. The journal stores this name."""
 
 
 class Tapped(WrapperModel):
-    """Wraps the model inside a step to publish its stream. With `always`, non-streaming requests are streamed too."""
+    """Wraps the model inside a step to publish its stream.
 
-    def __init__(self, wrapped: Model, session: AgentSession, *, always: bool) -> None:
+    Args:
+        adds_stream: stream even if the caller has asked for a whole reply. A provider's client retries a whole request,
+            but not a stream that has opened, so such a failure raises `BrokenStream`.
+    """
+
+    def __init__(self, wrapped: Model, session: AgentSession, *, adds_stream: bool) -> None:
         super().__init__(wrapped)
         self._session = session
-        self._always = always
+        self._adds_stream = adds_stream
 
     async def request(self, *args: Any, **kwargs: Any) -> ModelResponse:
         async with self._connected() as model:
-            if self._always and _can_stream(self.wrapped):
+            if self._adds_stream and _can_stream(self.wrapped):
                 try:
                     return await self._read_stream(model, *args, **kwargs)
-                except ModelHTTPError as error:
-                    if error.status_code not in _STREAM_REFUSED:
+                except Exception as error:
+                    if _is_broken(error):
+                        raise BrokenStream(_cause_of(error), retriable=True) from error
+                    if not _is_refused(error):
                         raise
             with Meter(model).listening() as meter:
                 response = meter.priced(await model.request(*args, **kwargs))
-        self._check_failure(response)
+        _check_answer(response, model, *args, **kwargs)
         return response
-
-    def _check_failure(self, response: ModelResponse) -> None:
-        """Keep half a reply from being recorded. After an empty one, Pydantic AI itself asks the model again."""
-        if response.text or response.tool_calls:
-            check_failure(response, self.wrapped.model_id)
 
     async def _read_stream(self, model: Model, *args: Any, **kwargs: Any) -> ModelResponse:
         calls = CallSeparator()
@@ -71,12 +80,12 @@ class Tapped(WrapperModel):
                 async for _ in self._events(stream, calls, meter, None):
                     pass
         response = calls.separated(stream.get())
-        check_failure(response, model.model_id)
-        try:
-            check_complete(response, model.model_id)
-        except ModelError as error:
-            advice = "To request whole replies, pass stream=False to agentbook.PydanticAgent or Durable."
-            raise ModelError(f"{str(error).rstrip('.')}. {advice}", retriable=True) from None
+        if (response.text or response.tool_calls) and _reports_failure(response):
+            check_failure(response, model.model_id)
+        # The library ends a stream at an error from which it recovers, such as Groq's `tool_use_failed`.
+        is_recovering = response.state == "complete" and response.finish_reason is None and meter.failure_of(response)
+        if not is_recovering:
+            check_stream_ended(response, model.model_id)
         return response
 
     @asynccontextmanager
@@ -85,8 +94,13 @@ class Tapped(WrapperModel):
             with Meter(model).listening() as meter:
                 stream = await opened.enter_async_context(model.request_stream(*args, **kwargs))
             calls = CallSeparator()
-            events = self._events(stream, calls, meter, _Relay.innermost())
-            yield stream_proxy(stream, events, get=lambda: calls.separated(stream.get()))
+
+            async def events() -> Events:
+                async for event in self._events(stream, calls, meter, _Relay.innermost()):
+                    yield event
+                _check_answer(stream.get(), model, *args, **kwargs)
+
+            yield stream_proxy(stream, events(), get=lambda: calls.separated(stream.get()))
 
     def _connected(self) -> AbstractAsyncContextManager[Model]:
         """Return the model for use on this loop. The book's loop cannot use connections that a notebook has opened."""
@@ -102,7 +116,6 @@ class Tapped(WrapperModel):
                 await relay.send(stream, event)
             yield event
         meter.priced(stream.get())  # each response that the stream builds shares its usage
-        self._check_failure(stream.get())
 
 
 class Relayed(WrapperModel):
@@ -168,6 +181,55 @@ class _Relay(Scope):
     def get(self) -> ModelResponse:
         assert self.live is not None, "an event has come"
         return self._reply or self.live.get()
+
+
+def _is_broken(error: Exception) -> bool:
+    """Return True if a stream has failed at a point where the provider's client does not retry."""
+    match error:
+        case UserError() | NotImplementedError() | ContentFilterError():
+            return False
+        case ModelHTTPError():
+            return error.in_stream
+        case ModelConnectionError():
+            return error.phase not in ("pool", "connect")
+        case ModelRequestTimeout():
+            return error.setting != "request_timeout"  # the user's own limit, which a whole request has too
+        case _:
+            return True
+
+
+def _is_refused(error: Exception) -> bool:
+    """Return True if a stream has not opened, for a reason that may not apply to a whole request."""
+    if isinstance(error, ModelHTTPError):
+        return error.status_code in _STREAM_REFUSED
+    return isinstance(error, UserError | NotImplementedError)
+
+
+def _cause_of(error: Exception) -> str:
+    if isinstance(error, ModelError):
+        return f"{error} If this provider's streams always fail, pass stream=False to PydanticAgent or Durable."
+    return f"{type(error).__name__}: {error}"
+
+
+def _check_answer(
+    response: ModelResponse,
+    model: Model,
+    messages: object,
+    model_settings: ModelSettings | None,
+    model_request_parameters: ModelRequestParameters,
+    run_context: object = None,
+) -> None:
+    """Keep half a text from becoming the answer. Pydantic AI itself recovers from any other reply that has failed."""
+    if response.tool_calls or not response.text or not _reports_failure(response):
+        return
+    _, prepared = model.prepare_request(model_settings, model_request_parameters)
+    if prepared.allow_text_output:
+        check_failure(response, model.model_id)
+
+
+def _reports_failure(response: ModelResponse) -> bool:
+    # Without the provider's own reason, the library has made the reply from an error, as for Groq's `tool_use_failed`.
+    return "finish_reason" in (response.provider_details or {}) and failure_of(response) is not None
 
 
 def _can_stream(model: Model) -> bool:

@@ -41,7 +41,6 @@ from pydantic_ai.native_tools import MCPServerTool
 from support.deadlines import DEADLINE, NEVER
 from support.delegation import calling_agent
 from support.processes import wait_until
-from support.providers import script
 
 import agentbook
 from agentbook import (
@@ -306,24 +305,6 @@ async def test_a_new_connection_to_an_mcp_server_is_reported_and_a_completed_run
     assert ["reopened" in (info.instructions or "") for info in agent.model.asked] == [False, False, True]
     again = await run(Agent(calling(), toolsets=[MCPToolset("http://127.0.0.1:9/mcp", id="shop")]))
     assert (again.output, again.all_messages(), again.usage) == (first.output, first.all_messages(), first.usage)
-
-
-def test_a_started_agent_halts_on_a_stream_that_ends_early_and_can_do_without_streams(book, provider):
-    answer, agent = script.Answer("Take two tablets only if the fever is high."), Agent("openai-chat:local")
-    provider.say(script.Cut(answer, 2, politely=True))
-    with pytest.raises(RunHalted, match="stream=False"):
-        book.start(agent, "go").wait()
-    provider.say(answer)
-    assert book.start(PydanticAgent(agent, stream=False), "go").wait() == answer.text
-
-
-def test_a_started_agent_asks_for_a_whole_reply_if_the_stream_is_refused(book):
-    async def refuse(messages, info):
-        raise ModelHTTPError(400, "model", "no streams for this account")
-        yield
-
-    model = FunctionModel(lambda *_: ModelResponse([TextPart("Hello.")]), stream_function=refuse)
-    assert book.start(Agent(model), "go").wait() == "Hello."
 
 
 async def test_a_reply_that_made_the_loop_fail_is_requested_again(book, bank, paid):

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 from google.genai.types import HttpRetryOptions
 from openai import AsyncOpenAI
-from pydantic_ai import Agent, BinaryContent
+from pydantic_ai import Agent, BinaryContent, Tool
+from pydantic_ai.messages import OperatorText
 from pydantic_ai.models.google import GoogleModel
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.google import GoogleProvider
@@ -64,6 +65,29 @@ def test_its_input_is_any_value_or_the_librarys_own_content(new_book):
         "BinaryContent(data=b'%PDF'"
         in book.start(echo, ["see", BinaryContent(b"%PDF", media_type="application/pdf")]).wait()
     )
+
+
+def test_a_list_of_texts_reaches_the_model_as_texts(book, provider):
+    provider.say(script.Answer("One."), script.Answer("Two."))
+    run = book.start(Agent("openai-chat:local"), ["Compare:", "a"], conversation=True)
+    run.wait()
+    run.follow_up(["And:", "b"])
+    run.wait()
+    messages = [message["content"] for message in provider.asked[-1].body["messages"] if message["role"] == "user"]
+    assert [[part["text"] for part in content] for content in messages] == [["Compare:", "a"], ["And:", "b"]]
+
+
+def test_a_request_is_recorded_with_the_librarys_notice_of_a_hidden_tool(book, provider):
+    async def only_at_first(ctx, tool):
+        return tool if ctx.run_step == 1 else None
+
+    provider.say(script.Answer(calls=(script.Call("look", {}),)), script.Answer("Done."))
+    look = Tool(lambda: "found", name="look", description=OperatorText("Look."), prepare=only_at_first)
+    run = book.start(Agent("openai-chat:local", tools=[look]), "go")
+    run.wait()
+    first, second = (call.request for call in run.calls() if call.kind == "model")
+    assert [tool.description for tool in first.tools] == ["Look."]
+    assert len(second.messages) == len(provider.asked[1].body["messages"])
 
 
 def test_a_conversation_keeps_its_history_and_replays_as_a_golden_run(new_book, ledger):

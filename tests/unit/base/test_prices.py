@@ -77,6 +77,13 @@ def test_searches_and_the_service_tier_are_priced():
     assert cost_of(reply, "gpt-5") == listed("gpt-5", "openai", {"service_tier": "flex"}, web_searches=1)
 
 
+@pytest.mark.parametrize(("queries", "searches"), [(["hours", "prices"], 1), ([], 0)])
+def test_gemini_2_bills_one_search_for_a_prompt_and_none_for_a_fetched_page(queries, searches):
+    grounding = {"groundingChunks": [{"web": {"uri": "https://museum.example"}}], "webSearchQueries": queries}
+    reply = {"usage": CHAT, "modelVersion": "gemini-2.5-pro", "candidates": [{"groundingMetadata": grounding}]}
+    assert cost_of(reply, "gemini-2.5-pro") == listed("gemini-2.5-pro", "google", web_searches=searches)
+
+
 @pytest.mark.parametrize("usage", [None, "many", [1], {"prompt_tokens": "9", "iterations": 1}])
 def test_a_reply_without_counts_has_no_usage(usage):
     assert usage_of_reply([{"usage": usage}], {}, model="gpt-4o", url=LOCAL) == {}
