@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        name: [versions, libraries, examples, front-ends]
+        name: [versions, libraries, examples, traffic, front-ends]
     env:
       AGENTBOOK_REQUIRE: browser,node
     steps:

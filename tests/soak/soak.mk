@@ -113,6 +113,18 @@ examples: setup $(LIBRARIES)/.installed ## Make the published examples of other 
 	cd $(PUBLISHED) && for archive in *.tar.gz; do tar xzf $$archive || exit 1; done
 	PUBLISHED=$(PUBLISHED) $(WITH_LIBRARIES) soak.libraries.examples
 
+TRAFFIC := build/traffic
+RECORDINGS ?= $(TRAFFIC)/recordings
+traffic: setup $(RECORDINGS) ## Give real providers' recorded replies to plain and started agents. Options: SEED for the cuts, RECORDINGS.
+	$(INSTALL) $(VENV) --upgrade --target $(TRAFFIC)/clients --constraint $(LOCK) groq mistralai
+	RECORDINGS=$(RECORDINGS) PYTHONPATH="$(CURDIR)/$(TRAFFIC)/clients" $(PYTEST) --dist load -W ignore $(ARGS) tests/soak/traffic
+
+# Later source distributions have no recordings.
+$(TRAFFIC)/recordings: | $(INSTALLED)
+	$(BIN)/python -m pip download --quiet --disable-pip-version-check --no-deps --no-binary pydantic-ai --dest $@.tmp pydantic-ai==1.24.0
+	tar xzf $@.tmp/*.tar.gz --directory $@.tmp
+	mv $@.tmp $@
+
 front-ends: $(FRONT_ENDS)/.installed ## Run a refund agent in Notebook 7, Voilà, marimo, papermill and a terminal.
 	$(FRONT_ENDS)/$(SCRIPTS)/python -m pytest --durations 10 $(ARGS) tests/soak/front_ends
 

@@ -18,7 +18,7 @@ OPENAI = "api.openai.com"
 ANTHROPIC = "api.anthropic.com"
 GEMINI = "generativelanguage.googleapis.com"
 OPENROUTER = "openrouter.ai"
-HOSTS = (OPENAI, ANTHROPIC, GEMINI, OPENROUTER)
+HOSTS = (OPENAI, ANTHROPIC, GEMINI, OPENROUTER, "api.groq.com", "api.mistral.ai", "api.deepseek.com", "api.cerebras.ai")
 
 _INHERITED = "STAND_IN_CERTIFICATE"
 """Names the certificate of a process and its children, because a client and its server may be in different ones."""

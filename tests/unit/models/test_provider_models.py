@@ -10,6 +10,7 @@ from contextlib import aclosing
 
 import pytest
 from hypothesis import given, settings
+from pydantic_ai import ModelResponse, TextPart
 from pydantic_ai.models import infer_model
 from pydantic_ai.models.test import TestModel
 from support.generated_streams import Part, Reply, as_response, chat_events, replies
@@ -23,7 +24,7 @@ from agentbook.base.errors import ConfigError, ModelError
 from agentbook.durable.journal.records import ErrorInfo, Interruption
 from agentbook.models import Image, ModelRequest, ProviderModel, ToolMessage, ToolSpec, UserMessage
 from agentbook.models.api_keys import addresses
-from agentbook.models.provider_messages import messages_of
+from agentbook.models.provider_messages import check_stream_ended, messages_of
 
 CHAT, ANTHROPIC, RESPONSES = "openai-chat:some-local-model", "anthropic:claude-sonnet-5-5", "openai:gpt-6.1-terra"
 GOOGLE = "google:gemini-3.8-flash"
@@ -291,4 +292,11 @@ def test_reply_that_reports_a_failure_is_retried(provider, monkeypatch, reason):
     serve_chat(provider, monkeypatch, events)
     with pytest.raises(ModelError, match=f"reported an error.*{reason}") as caught:
         asyncio.run(streamed(ProviderModel(CHAT), FIRST))
+    assert caught.value.retriable
+
+
+def test_stream_without_any_finish_reason_is_retried():
+    as_groq_leaves_it = ModelResponse([TextPart("Pa")], provider_details={"timestamp": 1})
+    with pytest.raises(ModelError, match="prematurely") as caught:
+        check_stream_ended(as_groq_leaves_it, "groq:llama")
     assert caught.value.retriable
