@@ -208,7 +208,7 @@ def _is_refused(error: Exception) -> bool:
 def _cause_of(error: Exception) -> str:
     if isinstance(error, ModelError):
         return f"{error} If this provider's streams always fail, pass stream=False to PydanticAgent or Durable."
-    return f"{type(error).__name__}: {error}"
+    return f"The stream broke off with {type(error).__name__}: {error}"
 
 
 def _check_answer(
