@@ -1,4 +1,4 @@
-"""`Activity`: what a model did in one request besides answering, in the same form for every provider.
+"""`Activity`: what a model did in one request, in the same form for every provider.
 
 It is derived from the stored reply, so nothing is stored twice. `reply_formats.py` reads each provider's format.
 """
@@ -8,12 +8,13 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import pairwise
 from typing import NamedTuple
 
 from pydantic import JsonValue
 
 from agentbook.base import codec
-from agentbook.history.reply_formats import Part, ProviderCall, Reasoning, Source, Text, parts_in
+from agentbook.history.reply_formats import Attached, Part, ProviderCall, Reasoning, Source, Text, Unfinished, parts_in
 
 _MARKER = re.compile(r"\s*(\(\[[^\]]*\]\(\S*\)\)|\[\[?\d+\]?\](\(\S*\))?|【[^】]*】)")
 """A citation that the model has written itself, such as ``([example.org](https://…))`` or ``[1]``."""
@@ -38,14 +39,22 @@ class Activity(NamedTuple):
     Attributes:
         steps: its reasoning and the calls of its provider's own tools, in order.
         sources: the sources that it cited, and then the other pages that those tools returned.
-        citations: where its text cites them, in order.
+        citations: where its `text` cites them, in order.
         reasoning_ms: how long it reasoned, if that was measured.
+        text: its text, in which a tool or a file starts a new paragraph; or else the text of its refusal.
+        starts: where each of the reply's text parts starts in `text`.
+        files: the pictures and other files that it made.
+        unfinished: set if the reply was truncated or blocked.
     """
 
     steps: tuple[Reasoning | ProviderCall, ...] = ()
     sources: tuple[Source, ...] = ()
     citations: tuple[Citation, ...] = ()
     reasoning_ms: float | None = None
+    text: str = ""
+    starts: tuple[int, ...] = ()
+    files: tuple[Attached, ...] = ()
+    unfinished: Unfinished | None = None
 
     @property
     def reasoning(self) -> str | None:
@@ -77,15 +86,41 @@ def activity_in(stored: JsonValue, usage: dict[str, float], *, is_redacted: bool
     fields = reply if isinstance(reply, dict) else {}
     texts = [part for part in parts if isinstance(part, Text)]
     sources = _sources(texts, steps)
-    text = fields.get("text")
-    citations: tuple[Citation, ...] = ()
-    if isinstance(text, str) and not is_redacted:
-        citations = _citations(text, texts, list(sources))
+    endings = [part for part in parts if isinstance(part, Unfinished)]
+    unfinished = max(endings, key=lambda ending: bool(ending.refusal), default=None)
+    text, starts = _text(parts, fields.get("text"))
+    citations = () if is_redacted else _citations(text, texts, list(sources))
+    if unfinished and not text:
+        text = unfinished.refusal
+    files = tuple(dict.fromkeys(part for part in parts if isinstance(part, Attached)))
     ms = fields.get("reasoning_ms")
     only_reasoned = len(steps) == 1 and isinstance(steps[0], Reasoning)  # otherwise the time includes a tool's
     if not only_reasoned or not isinstance(ms, int | float) or not 0 <= ms < 1e9:
         ms = None
-    return Activity(tuple(steps), tuple(sources.values()), citations, ms)
+    return Activity(tuple(steps), tuple(sources.values()), citations, ms, text, starts, files, unfinished)
+
+
+def _text(parts: Sequence[Part], stored: JsonValue) -> tuple[str, tuple[int, ...]]:
+    """Return `Activity.text` and `Activity.starts`. The `stored` text counts if the parts do not add up to it."""
+    if not isinstance(stored, str):
+        return "", ()
+    text = ""
+    starts: list[int] = []
+    for previous, part in pairwise([None, *parts]):
+        if not isinstance(part, Text) or not part.content:
+            continue
+        if text and not isinstance(previous, Text):
+            text += "\n\n"
+        starts.append(len(text))
+        text += part.content
+    if without_spaces(text) != without_spaces(stored):
+        return stored, (0,)
+    return text, tuple(starts)
+
+
+def without_spaces(text: str) -> str:
+    """Remove all white space, since each library and each loop joins the text parts of a reply in its own way."""
+    return "".join(text.split())
 
 
 def _steps(parts: Sequence[Part]) -> list[Reasoning | ProviderCall]:

@@ -1,4 +1,4 @@
-"""Reads a stored reply into provider-neutral parts: its text with citations, its reasoning, and its provider's tools.
+"""Reads a stored reply into provider-neutral parts: its text, files, reasoning, provider's tools and ending.
 
 A format is recognized by its shape, so this also reads a client library's reply that a custom loop has stored. A
 streamed reply is a list of events. Tools get the names that Pydantic AI gives them.
@@ -8,9 +8,11 @@ streamed reply is a list of events. Tools get the names that Pydantic AI gives t
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from itertools import chain, groupby
+from typing import Any, Literal, NamedTuple
 
 from pydantic import JsonValue
 
@@ -25,6 +27,21 @@ MCP = "mcp_server"
 
 _NAMES = {"code_interpreter": CODE, "bash_code_execution": CODE, "text_editor_code_execution": CODE}
 _CLIENT_CALLS = ("function", "custom_tool", "computer", "local_shell", "apply_patch")
+_TOKEN_LIMITS = ("length", "max_tokens", "max_output_tokens", "model_length", "model_context_window_exceeded")
+_FILTERS = (
+    "content_filter",
+    "refusal",
+    "safety",
+    "recitation",
+    "language",
+    "blocklist",
+    "prohibited_content",
+    "spii",
+    "model_armor",
+    "image_safety",
+    "image_prohibited_content",
+    "image_recitation",
+)
 _THINK = re.compile(r"\s*<think>(.*?)(</think>|\Z)", re.DOTALL)
 
 
@@ -83,7 +100,27 @@ class Text(NamedTuple):
     cited: list[Cited]
 
 
-Part = Text | Reasoning | ProviderCall
+class Attached(NamedTuple):
+    """A picture or another file that a model has made. The provider's `media_type` may be false."""
+
+    media_type: str
+    base64: str
+
+
+class Unfinished(NamedTuple):
+    """The ending of a reply that a token limit has ``truncated``, or that a filter or a refusal has ``blocked``.
+
+    Attributes:
+        reason: the finish reason, as it is stored.
+        refusal: what the model has said in place of an answer.
+    """
+
+    kind: Literal["truncated", "blocked"]
+    reason: str
+    refusal: str = ""
+
+
+Part = Text | Attached | Reasoning | ProviderCall | Unfinished
 """The result of a call may follow as another `ProviderCall` with the same id."""
 
 
@@ -96,33 +133,63 @@ def parts_in(reply: Any) -> Iterator[Part]:
             if reply.get("reasoning") is not None:
                 yield Reasoning(_string(reply["reasoning"]))
             if reply.get("provider"):
-                yield from _pydantic_ai(reply["provider"]["response"]["parts"], _string(reply.get("text")))
-        case {"parts": list(parts)} | {"response": {"parts": list(parts)}}:
-            yield from _pydantic_ai(parts, "")
+                yield from _pydantic_ai(reply["provider"]["response"], _string(reply.get("text")))
+            yield from _ending(reply.get("finish"))
+        case ({"parts": list()} as response) | {"response": {"parts": list()} as response}:
+            yield from _pydantic_ai(response, "")
         case {"choices": [choice, *_]}:
+            yield from _ending(choice.get("finish_reason"))
             yield from _chat_message(choice.get("message") or choice["delta"])
         case [{"choices": _}, *_]:
-            yield from _chat_message(_streamed_message(list(reply)))
-        case {"output": list(items)} | [*_, {"response": {"output": list(items)}}]:
-            for item in items:
+            yield from _streamed_choice(list(reply))
+        case ({"output": list()} as response) | [*_, {"response": {"output": list()} as response}]:
+            yield from _ending((response.get("incomplete_details") or {}).get("reason"))
+            for item in response["output"]:
                 yield from _responses_item(item)
         case {"content": list(blocks)}:
+            yield from _ending(reply.get("stop_reason"))
             yield from _anthropic(blocks)
         case [{"type": "message_start" | "ping"}, *events]:
+            yield from _ending(*((event.get("delta") or {}).get("stop_reason") for event in events))
             yield from _anthropic(_anthropic_blocks(events))
-        case {"candidates": _}:
+        case {"candidates": _} | {"promptFeedback": _}:
             yield from _gemini([reply])
-        case [{"candidates": _} | {"usageMetadata": _}, *_]:
+        case [{"candidates": _} | {"usageMetadata": _} | {"promptFeedback": _}, *_]:
             yield from _gemini(list(reply))
         case {"done": _}:
             yield from _ollama([reply])
         case [{"done": _}, *_]:
             yield from _ollama(list(reply))
+        case {"status": 200, "body": str(body)} if '"b64_json"' in body:  # OpenAI's Images API
+            for image in json.loads(body)["data"]:
+                yield Attached("image/png", _string(image["b64_json"]))
 
 
 def _string(*candidates: Any) -> str:
     """Return the first candidate that is a string with content."""
     return next((value for value in candidates if value and isinstance(value, str)), "")
+
+
+def _ending(*reasons: Any) -> Iterator[Unfinished]:
+    """Yield the ending for each finish reason that says that a reply is unfinished."""
+    for reason in map(_string, reasons):
+        if reason.lower() in _TOKEN_LIMITS:
+            yield Unfinished("truncated", reason)
+        elif reason.lower() in _FILTERS:
+            yield Unfinished("blocked", reason)
+
+
+def _refusal(text: Any) -> Iterator[Unfinished]:
+    """Yield the ending of a reply that OpenAI has refused. Its finish reason is that of a complete reply."""
+    if _string(text):
+        yield Unfinished("blocked", "refusal", text)
+
+
+def _embedded(url: Any) -> Iterator[Attached]:
+    """Yield the file in a data URL. A file at any other address is not loaded."""
+    head, _, data = _string(url).partition(";base64,")
+    if head.startswith("data:") and data:
+        yield Attached(head.removeprefix("data:"), data)
 
 
 def _source(fields: Json, *, cited: bool) -> Source:
@@ -145,10 +212,15 @@ def _pages(output: Any) -> Iterator[Source]:
         yield from _pages([output[name] for name in ("sources", "results") if name in output] or None)
 
 
-def _pydantic_ai(parts: list[Json], only_text: str) -> Iterator[Part]:
-    """Read the parts of a `ModelResponse`. An `Agent` stores a sole text beside them, as `only_text`."""
-    for part in parts:
+def _pydantic_ai(response: Json, only_text: str) -> Iterator[Part]:
+    """Read a `ModelResponse`. An `Agent` stores a sole text beside its parts, as `only_text`."""
+    details = response.get("provider_details") or {}
+    yield from _refusal(details.get("refusal"))
+    yield from _ending(details.get("finish_reason"), details.get("block_reason"), response.get("finish_reason"))
+    for part in response["parts"]:
         match part["part_kind"]:
+            case "file":
+                yield Attached(_string(part["content"]["media_type"]), _string(part["content"]["data"]))
             case "thinking":
                 raw = (part.get("provider_details") or {}).get("raw_content") or ()
                 yield Reasoning(_string(part.get("content"), "\n\n".join(raw)))
@@ -180,19 +252,24 @@ def _chat_message(message: Json) -> Iterator[Part]:
     if reasoning.strip() or details:
         yield Reasoning(reasoning)
     yield _annotated(content, [note.get("url_citation") or note for note in message.get("annotations") or ()])
+    yield from _refusal(message.get("refusal"))
+    for image in message.get("images") or ():
+        yield from _embedded(image["image_url"]["url"])
 
 
-def _streamed_message(events: list[Json]) -> Json:
-    """Assemble what `_chat_message` reads of a stream's first choice."""
-    deltas = []
+def _streamed_choice(events: list[Json]) -> Iterator[Part]:
+    """Read the first choice in a stream of chat completions."""
+    choices = []
     for event in events:
-        deltas += [choice.get("delta") or {} for choice in event.get("choices") or () if not choice.get("index")]
+        choices += [choice for choice in event.get("choices") or () if not choice.get("index")]
+    yield from _ending(*(choice.get("finish_reason") for choice in choices))
+    deltas = [choice.get("delta") or {} for choice in choices]
     message: Json = {}
-    for name in ("content", "reasoning_content", "reasoning", "thinking"):
+    for name in ("content", "refusal", "reasoning_content", "reasoning", "thinking"):
         message[name] = "".join(_string(delta.get(name)) for delta in deltas)
-    for name in ("reasoning_details", "annotations"):
+    for name in ("reasoning_details", "annotations", "images"):
         message[name] = [item for delta in deltas for item in delta.get(name) or ()]
-    return message
+    yield from _chat_message(message)
 
 
 def _annotated(content: str, annotations: list[Json]) -> Text:
@@ -213,6 +290,12 @@ def _responses_item(item: Json) -> Iterator[Part]:
     elif kind == "message":
         for piece in item["content"]:
             yield _annotated(_string(piece.get("text")), piece.get("annotations") or [])
+            yield from _refusal(piece.get("refusal"))
+    elif name == "image_generation":
+        settings = {field: value for field, value in item.items() if field not in ("type", "id", "result")}
+        yield ProviderCall(name, None, settings, id_)
+        if item.get("result"):
+            yield Attached(f"image/{item.get('output_format') or 'png'}", _string(item["result"]))
     elif name == SEARCH:
         action = dict(item.get("action") or {})
         output = {"status": item.get("status"), "sources": action.pop("sources", None), "results": item.get("results")}
@@ -226,6 +309,8 @@ def _responses_item(item: Json) -> Iterator[Part]:
         results = ("status", "outputs", "output", "results", "result")
         output = {field: arguments.pop(field) for field in results if field in arguments}
         yield ProviderCall(_NAMES.get(name, name), arguments, output, id_)
+        for result in item.get("outputs") or ():  # the plots of the provider's code
+            yield from _embedded(result.get("url"))
 
 
 def _anthropic(blocks: list[Json]) -> Iterator[Part]:
@@ -270,40 +355,56 @@ def _gemini(events: list[Json]) -> Iterator[Part]:
     candidate = {}
     parts = []
     for event in events:
+        block_reason = _string((event.get("promptFeedback") or {}).get("blockReason"))
+        if block_reason:
+            yield Unfinished("blocked", block_reason)
         for found in (event.get("candidates") or ())[:1]:
             candidate |= found
             parts += (found.get("content") or {}).get("parts") or ()
+    yield from _ending(candidate.get("finishReason"))
     thoughts = "".join(_string(part.get("text")) for part in parts if part.get("thought"))
     if thoughts or (events[-1].get("usageMetadata") or {}).get("thoughtsTokenCount"):
         yield Reasoning(thoughts)
-    for part in parts:
-        if "executableCode" in part:
-            yield ProviderCall(CODE, part["executableCode"])
-        elif "codeExecutionResult" in part:
-            yield ProviderCall(CODE, None, part["codeExecutionResult"])
+    grounding = candidate.get("groundingMetadata") or {}
+    chunks = [chunk.get("web") or chunk.get("retrievedContext") or {} for chunk in grounding.get("groundingChunks", ())]
+    spoken = [part for part in parts if not part.get("thought")]
+    for is_text, group in groupby(spoken, lambda part: "text" in part):
+        if is_text:
+            text = "".join(_string(part["text"]) for part in group)
+            yield _grounded(text, grounding.get("groundingSupports") or [], chunks)
+        else:
+            yield from chain.from_iterable(map(_gemini_part, group))
     fetched = (candidate.get("urlContextMetadata") or {}).get("urlMetadata")
     if fetched:
         yield ProviderCall(FETCH, {"urls": [page.url for page in _pages(fetched)]}, fetched, FETCH)
-    text = "".join(_string(part.get("text")) for part in parts if not part.get("thought"))
-    yield from _grounded(text, candidate.get("groundingMetadata") or {})
-
-
-def _grounded(text: str, grounding: Json) -> Iterator[Part]:
-    chunks = [chunk.get("web") or chunk.get("retrievedContext") or {} for chunk in grounding.get("groundingChunks", ())]
     if grounding.get("webSearchQueries"):
         yield ProviderCall(SEARCH, {"queries": grounding["webSearchQueries"]}, chunks, SEARCH)
+
+
+def _gemini_part(part: Json) -> Iterator[Part]:
+    match part:
+        case {"executableCode": code}:
+            yield ProviderCall(CODE, code)
+        case {"codeExecutionResult": result}:
+            yield ProviderCall(CODE, None, result)
+        case {"inlineData": {"mimeType": str(media_type), "data": str(data)}}:
+            yield Attached(media_type, data)
+
+
+def _grounded(text: str, supports: list[Json], chunks: list[Json]) -> Text:
     cited = []
-    for support in grounding.get("groundingSupports") or ():
+    for support in supports:
         # Its offsets count the bytes of one part, but it also quotes the text.
         quoted = _string(support["segment"].get("text"))
         end = text.find(quoted) + len(quoted) if quoted and quoted in text else None
         for index in support.get("groundingChunkIndices") or ():
             cited.append(Cited(_source(chunks[index], cited=True), end, end))
-    yield Text(text, cited)
+    return Text(text, cited)
 
 
 def _ollama(events: list[Json]) -> Iterator[Part]:
     messages = [event.get("message") or event for event in events]
     thinking = "".join(_string(message.get("thinking")) for message in messages)
     content = "".join(_string(message.get("content"), message.get("response")) for message in messages)
-    return _chat_message({"thinking": thinking, "content": content})
+    yield from _ending(events[-1].get("done_reason"))
+    yield from _chat_message({"thinking": thinking, "content": content})

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from base64 import b64decode
+from base64 import b64decode, urlsafe_b64decode
 from pathlib import Path
 from typing import Any, TypeAlias, cast
 from urllib.parse import urlsplit
@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 from pydantic import BaseModel, ConfigDict, model_validator
 
 from agentbook.base import codec, media_types
-from agentbook.models.messages import Image, data_url
+from agentbook.models.messages import PYDANTIC_AI, AssistantMessage, Image, data_url, image_type
 
 _REMOTE_URL = re.compile(r"(https?|gs|s3)://")
 _DATA_URL = re.compile(r"data:([^,]*);base64,")
@@ -95,6 +95,22 @@ class File(BaseModel):
 
 Attachment: TypeAlias = Image | File
 """What a model receives beside the text of a message."""
+
+
+def attachments_in(reply: AssistantMessage) -> list[Attachment]:
+    """Return the pictures and other files that a provider's model has made."""
+    if reply.provider is None or reply.provider.adapter != PYDANTIC_AI:
+        return []
+    parts = cast("list[dict[str, Any]]", reply.provider.response["parts"])
+    attachments: list[Attachment] = []
+    for content in (part["content"] for part in parts if part.get("part_kind") == "file"):
+        data = urlsafe_b64decode(content["data"] + "==")  # the padding may be missing
+        kind = image_type(data)
+        if kind is None:
+            attachments.append(File(url=data_url(media_types.UNKNOWN_TYPE, data), media_type=content["media_type"]))
+        else:
+            attachments.append(Image(url=data_url(kind, data)))
+    return attachments
 
 
 def type_of_url(url: str) -> str | None:

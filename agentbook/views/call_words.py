@@ -172,6 +172,9 @@ def describe(
 
 
 def _marks(call: Call, event: Event) -> Iterator[Mark]:
+    unfinished = event.activity.unfinished
+    if unfinished is not None:
+        yield Mark(words.unfinished(unfinished), "bad")
     if call.source in words.SOURCES:
         yield Mark(words.SOURCES[call.source])
     if call.permission is not None:

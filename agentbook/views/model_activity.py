@@ -270,10 +270,15 @@ class Sourced(NamedTuple):
         return "\n".join([re.sub(r"⁅(\d+)⁆", r"[\1]", self.text), "", *rows])
 
 
-def sourced(reply: JsonValue, activity: Activity) -> Sourced | None:
+def files(activity: Activity) -> list[JsonValue]:
+    """Return the files that a model has made as a value for `views.values`, which trusts only their bytes."""
+    return [{"kind": "binary", "media_type": file.media_type, "data": file.base64} for file in activity.files]
+
+
+def sourced(activity: Activity) -> Sourced | None:
     """Return the text of a reply with its sources; None if it has none."""
-    text = reply.get("text") if isinstance(reply, dict) else None
-    if not activity.sources or not isinstance(text, str):
+    text = activity.text
+    if not activity.sources or not text:
         return None
     marked = ""
     copied = 0

@@ -27,6 +27,7 @@ from agentbook.views.untrusted_text import prose, sentence, visible
 from agentbook.views.values import LIVE, SAVED, DisplayLimits, note, text
 from agentbook.views.words import plural
 
+_EMPTY = "(empty)"
 _READ = "As the model read it"
 _OWN_FRAME = re.compile(rf'(?m)^  File "{re.escape(str(Path(__file__).parents[2]))}[/\\].*\n(?:    .*\n)*')
 _BRIEF = DisplayLimits(rows=10, text=4_000, image=0)
@@ -214,7 +215,13 @@ def _outcome(end: Event, limits: DisplayLimits) -> str:
             shown += _folded("The whole traceback", text(prose(trace, limits.text)))
     elif end.of == "model" and isinstance(end.value, dict) and isinstance(end.value.get("tool_calls"), list):
         reply: Any = codec.plain(end.value)
-        shown = _row("assistant", _reply(reply.get("text"), reply["tool_calls"], limits))
+        said = _reply(reply.get("text"), reply["tool_calls"], limits)
+        if end.activity.files:
+            files = model_activity.files(end.activity)
+            # A saved notebook stores each picture once, in the chat.
+            drawn = values.render_parts(files, limits) if limits is LIVE else note(values.written(files))
+            said = drawn if said == note(_EMPTY) else said + drawn
+        shown = _row("assistant", said)
     else:
         shown = values.render(end.value, limits)
     source = words.source(end.call)
@@ -310,7 +317,7 @@ def _reply(spoken: object, calls: Sequence[Any], limits: DisplayLimits) -> str:
         if hasattr(call, "get"):
             shown += f'<div class="ab-called">{escape(visible(str(call.get("name"))))}</div>'
             shown += values.fields(codec.encode(call.get("input")), limits)
-    return shown or note("(empty)")
+    return shown or note(_EMPTY)
 
 
 def _prose(shown: str, limits: DisplayLimits) -> str:

@@ -124,11 +124,11 @@ class Chat:
 
     @property
     def entries(self) -> tuple[Entry, ...]:
-        """The messages, tool calls and steps, and the requests in which a model did more than answer.
+        """The messages, tool calls and steps, and the requests in which a model did more or less than answer.
 
         Errors that the run has got past, and approvals that were granted unchanged, are only in the timeline.
         """
-        shown = (entry for entry in self.rows if entry.kind != "model" or entry.did)
+        shown = (entry for entry in self.rows if entry.kind != "model" or entry.did or entry.unfinished)
         # Only a card has a cell above it, so the message that it hides for that reason is still an entry.
         return tuple(entry for entry in shown if not entry.is_hidden or (entry.kind == "person" and not entry.approval))
 
@@ -292,8 +292,9 @@ def _html_entries(layout: Sequence[PlacedEntry], panels: Mapping[str, str]) -> l
         if entry.has_figures_below:
             pictures = ""
         tables = entry.panel.tables if entry.panel and entry.kind != "figures" else ""
+        is_newest = room == _PICTURE_CHARACTERS  # one picture that a model has drawn may exceed the limit
         room -= len(pictures) + len(tables)
-        if (pictures or tables) and room < 0:
+        if (pictures or tables) and room < 0 and not is_newest:
             pictures, tables = "", _OMITTED
         opened = panels.get(entry.id, "")
         if entry.did and entry.panel:
@@ -409,8 +410,8 @@ def _html_speaker(who: str, by: str | None) -> str:
 def _byline(entry: Entry) -> str | None:
     """Return the visible line above a message. None if its side of the chat already says who speaks."""
     remarks: list[str] = []
-    if entry.is_truncated:
-        remarks.append("truncated")
+    if entry.unfinished:
+        remarks.append(entry.unfinished)
     if entry.past:
         remarks.append(words.FROM_FAILED_ATTEMPT)
     is_other_person = entry.kind == "person" and entry.who != YOU
@@ -520,8 +521,9 @@ def _text_entry(entry: Entry) -> Iterator[str]:
         case "note" | "handover":
             yield f"── {words.joined(entry.text, entry.note)}{past}".replace("\n", "\n    │ ")
         case _:
-            yield words.joined(entry.who, entry.where) + past
+            yield words.joined(entry.who, entry.where, entry.unfinished) + past
             text = entry.sourced.plain() if entry.sourced else entry.text
+            text = "\n".join(filter(None, [text, entry.files]))
             yield from (f"    {line}" for line in text.split("\n"))
             if entry.note:
                 yield f"    ✓ {entry.note}"

@@ -154,6 +154,8 @@ class _Layout:
             return False
         if entry.declared == "unsafe" or entry.past or entry.remark or entry.origin not in ("ran", *_COPIED):
             return False
+        if entry.unfinished:
+            return False
         if entry.panel.call.status != "completed" or (entry.panel.has_figures and not entry.has_figures_below):
             return False
         return self._has_only_routine(entry)
@@ -186,7 +188,7 @@ def _is_open(entry: Entry) -> bool:
 
 
 def _is_remark(entry: Entry) -> bool:
-    return entry.kind == "agent" and len(entry.text) <= _REMARK and not entry.attachments
+    return entry.kind == "agent" and len(entry.text) <= _REMARK and not (entry.attachments or entry.unfinished)
 
 
 def _shared_origin(entry: Entry) -> str:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from dataclasses import replace
 from html import escape
+from typing import cast
 
 from pydantic import JsonValue
 
 from agentbook.base import codec
-from agentbook.base.codec.arrow_and_images import RichPart, StoredFile, outline
+from agentbook.base.codec.arrow_and_images import RichPart, StoredFile, outline, placeholder_of
 from agentbook.durable.journal.payloads import is_blob
-from agentbook.views import markdown, values
+from agentbook.history.calls import Event
+from agentbook.history.model_activity import Activity, without_spaces
+from agentbook.views import markdown, model_activity, values, words
 from agentbook.views.chat.types import Entry
-from agentbook.views.untrusted_text import prose
+from agentbook.views.untrusted_text import prose, sentence
 
 
 def message_text(value: JsonValue) -> str:
@@ -54,11 +57,64 @@ def _with_chips(text: str, value: JsonValue) -> str | None:
     return html
 
 
-def spoken(response: JsonValue) -> JsonValue:
-    """Return what a model has said in a response, apart from its tool calls."""
+def spoken(reply: Event) -> JsonValue:
+    """Return what a model has said in a reply, apart from its tool calls and its files."""
+    response = reply.value
     if isinstance(response, dict) and not is_blob(response):
-        return typed(response.get("text"))
+        return typed(reply.activity.text or response.get("text"))
     return typed(response)
+
+
+def with_reply(entry: Entry, said: JsonValue, activity: Activity) -> Entry:
+    """Give an entry what a model has `said`, with the sources, the files and the ending of its reply."""
+    entry = replace(entry, sourced=model_activity.sourced(activity), unfinished=words.unfinished(activity.unfinished))
+    if said not in (None, ""):
+        entry = with_value(replace(entry, text=values.written(said)), said)
+    if not activity.files:
+        return entry
+    files = model_activity.files(activity)
+    # A drawn picture is the answer itself, and usually exceeds the limit of a saved result.
+    attachments = (entry.attachments or "") + values.render_parts(files, values.LIVE)
+    placeholders = cast("list[str]", outline(files))
+    return replace(entry, attachments=attachments, files=sentence(" ".join(placeholders), 400))
+
+
+def is_in_reply(answer: JsonValue, activity: Activity) -> bool:
+    """Return whether an answer consists of a reply's last text parts, or of its pictures.
+
+    Pydantic AI, for example, answers with the text that follows the last call of a provider's tool.
+    """
+    if answer == "" and (activity.files or activity.unfinished):
+        return True
+    if isinstance(answer, str):
+        endings = (without_spaces(activity.text[start:]) for start in activity.starts)
+        return without_spaces(answer) in endings
+    items = answer if isinstance(answer, list) else [answer]
+    drawn = set(map(_picture_data, model_activity.files(activity))) - {None}
+    return bool(items) and all(_picture_data(item) in drawn for item in items)
+
+
+def _picture_data(value: JsonValue) -> str | None:
+    """Return the Base64 of a serialized picture, or None for any other value."""
+    parts: list[RichPart] = []
+    match value:
+        case {"$type": str(), "fields": {"kind": "binary", "data": data}}:  # Pydantic AI's `BinaryImage`
+            placeholder_of(data, parts)
+        case _:
+            placeholder_of(value, parts)
+    return next((part.partition(",")[2].rstrip("=") for part in parts if isinstance(part, str)), None)
+
+
+def without_typed(said: JsonValue, answer: JsonValue, activity: Activity) -> Activity | None:
+    """Return a reply without the text from which a typed answer was parsed, or None if all its text must stay."""
+    has_citations = isinstance(said, str) and bool(activity.sources)
+    if said is not None and not has_citations and was_parsed_from(said, answer):
+        return activity._replace(text="")
+    for start in activity.starts[1:]:
+        if was_parsed_from(typed(activity.text[start:]), answer):
+            citations = tuple(citation for citation in activity.citations if citation.end <= start)
+            return activity._replace(text=activity.text[:start].rstrip(), citations=citations)
+    return None
 
 
 def typed(answer: JsonValue) -> JsonValue:

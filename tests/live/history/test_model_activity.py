@@ -7,6 +7,7 @@ import pytest
 from bs4 import BeautifulSoup
 from google import genai
 from pydantic_ai.capabilities import NativeTool
+from pydantic_ai.models.function import FunctionModel
 from support.deadlines import NEVER
 from support.processes import wait_until
 from support.providers.script import Answer, Code, Refusal, Search
@@ -250,3 +251,21 @@ def test_the_timeline_spends_no_line_on_mere_reasoning(book):
     run.wait()
     assert "thought" in str(run.chat)
     assert "thought" not in str(run.timeline)
+
+
+def test_a_reply_with_only_a_picture_is_the_answer_and_stays_in_the_conversation(book):
+    picture = pydantic_ai.BinaryImage(b"\x89PNG\r\n\x1a\n\xff\xfe", media_type="image/png")
+    requests = []
+
+    def draw(messages, _):
+        requests.append(messages)
+        return pydantic_ai.ModelResponse([pydantic_ai.FilePart(picture)])
+
+    model = ProviderModel(FunctionModel(draw), stream=False)
+    run = book.start(Agent("artist", model=model), "Draw a flag.", conversation=True)
+    assert run.wait() == agentbook.Image(url=picture.data_uri)
+    assert run.chat._repr_mimebundle_()["text/html"].count("<img") == 1
+    run.follow_up("Now in red.")
+    run.wait()
+    assert len(requests) == 2
+    assert [image.data for image in requests[1][1].images] == [picture.data]

@@ -161,7 +161,7 @@ def test_a_truncated_reply_halts_the_run_and_is_shown_and_counted(book, tmp_path
     run = book.start(agent, "how much?")
     with pytest.raises(RunHalted, match="token limit"):
         run.wait()
-    assert [entry.text for entry in run.chat.entries if "truncated" in entry.where] == ["12"]
+    assert [entry.text for entry in run.chat.entries if entry.kind == "agent" and entry.unfinished] == ["12"]
     run.steer("be brief")
     run.resume()
     assert run.wait() == output(1250)
