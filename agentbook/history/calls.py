@@ -14,6 +14,7 @@ from agentbook.base.state.folders import without_internal
 from agentbook.base.state.values import Changes, StoredValue
 from agentbook.base.usage import Usage, is_auxiliary, total_usage
 from agentbook.durable.journal.approval_requests import KEPT
+from agentbook.durable.journal.block_steps import is_rejection
 from agentbook.durable.journal.records import (
     CallReport,
     ErrorInfo,
@@ -351,6 +352,11 @@ class Call:
         return getattr(getattr(record, "role", record), "permission", None)
 
     @property
+    def is_rejected(self) -> bool:
+        """True if another library's loop has never passed this call to its tool, or has refused this answer."""
+        return is_rejection(self.events[0].record)
+
+    @property
     def is_copied(self) -> bool:
         """True if a fork or a try took the outcome from an earlier run. `source` then names that run's call."""
         return self.source is not None and "#" in self.source and self.kept_source is None
@@ -453,7 +459,7 @@ class Call:
         Like the run's time, it leaves out when no process was at work. For a question or a sleep, it is the wait.
         """
         end = self.end
-        if end is None or end.kind == "interrupted" or end.resolution:
+        if end is None or end.kind == "interrupted" or end.resolution or self.is_rejected:
             return None
         start = end.start
         if start is None:

@@ -18,6 +18,7 @@ from pydantic import JsonValue
 from agentbook.base import codec
 from agentbook.base.ids import call_key, step_key
 from agentbook.base.state.folders import without_internal
+from agentbook.durable.journal.block_steps import is_rejection
 from agentbook.durable.journal.payloads import is_blob
 from agentbook.durable.journal.records import (
     FENCING,
@@ -499,6 +500,8 @@ class History:
         if role.kind == "tool" and (is_start or ("tool", key) in self._by_identity):
             event.name = role.name
             return "tool"
+        if is_rejection(event.record):
+            return "tool"
         if role.kind == "prompt" and isinstance(event.record, StepValue):
             event.name = PROMPT
             return "input"
@@ -509,7 +512,9 @@ class History:
         event.kind, event.value, event.error = outcome_in(record)
         if event.of == "model" and isinstance(record, StepError) and not (event.call and event.call.replay):
             event.kind = "failed"  # a request without an intent has no effect that could be in doubt
-        if isinstance(record, StepValue) and event.of in ("model", "tool") and not is_blob(record.value):
+        if is_rejection(record):
+            _read_rejection(event)
+        elif isinstance(record, StepValue) and event.of in ("model", "tool") and not is_blob(record.value):
             event.kind, event.value, event.error = _from_adapter(self._roles[record.name], record.value)
 
 
@@ -577,6 +582,19 @@ def outcome_in(record: Record) -> _Outcome:
             return "returned", None, None
         case _:
             return "other", None, None
+
+
+def _read_rejection(event: Event) -> None:
+    """Read the one record of a rejected call as both its start and its error."""
+    unloaded = {"name": "tool", "input": event.value, "id": None, "why": "Rejected", "message": ""}
+    stored = cast("Any", unloaded if is_blob(event.value) else event.value)
+    call = cast("Call", event.call)
+    call.call_id = stored["id"]
+    event.name = stored["name"]
+    event.start = Event(event.record, event.claim, "started", call, event.name, stored["input"])
+    event.kind = "failed"
+    event.value = None
+    event.error = ErrorInfo(type=stored["why"], message=stored["message"])
 
 
 def _from_adapter(role: Role, value: JsonValue) -> _Outcome:

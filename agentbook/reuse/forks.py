@@ -272,4 +272,5 @@ def has_had_effect(fork: Fork, calls: Sequence[Call]) -> bool:
     """Return whether a fork has executed a call that it would have held, had the user not allowed it."""
     approved = {key_of_approval(call.key) for call in calls if call.kind == "question"}
     executed = (call for call in calls if call.kind in ("tool", "step") and not (call.source or call.child))
+    executed = (call for call in executed if not call.is_rejected)
     return any(call.replay == "unsafe" or call.name in fork.live or call.key in approved for call in executed)

@@ -383,6 +383,8 @@ def _refusal(call: Call) -> str | None:
     record = call.events[0].record
     if call.status == "skipped":
         return "it was skipped. Fork at a call that was executed"
+    if call.is_rejected:
+        return "it never ran. Fork at the reply that asked for it"
     if call.kind == "question" and key_of_approval(call.key):
         return "it is an approval, which a fork never reuses. Fork at the call that needed the approval"
     if re.match(rf"{re.escape(call.run)}\.\w+\.\d+\.\d+/", call.step or call.key):

@@ -48,6 +48,7 @@ _RESOLVED_WITHOUT_EFFECT = {
     "did_not_happen": Mark("✕ resolved: did not happen", "again"),
     "failed": Mark("✕ resolved: failed", "bad"),
 }
+_REJECTIONS = {"Denied": "✕ denied", "Skipped": "✕ not run", "NotCalled": "✕ not called"}
 FAILED = Mark("✕ failed", "bad")
 RUNNING = Mark("⋯ running", "running")
 
@@ -188,6 +189,8 @@ def _origin(call: Call, origin: Origin) -> Mark:
         return Mark("✓ read")
     if origin == "ran" and call.kind == "question":
         return Mark("✓ answered")
+    if origin == "skipped" and call.is_rejected and call.error:
+        return Mark(_REJECTIONS.get(call.error.type, "✕ rejected"), "bad")
     word = words.ORIGINS[origin]
     text = words.source(call) if origin == "from an earlier try" else origin
     return Mark(f"{word.sign} {text}", word.tone)

@@ -163,6 +163,8 @@ class EventTranslator:
         if source.call is None or source.resolution or source.of in ("question", "sleep"):
             yield from self._of_run(record, event)
             return
+        if source.call.is_rejected and source.start:
+            yield event(kind="tool_started", value=source.start.value, error=None)
         found = _of_call(source, source.call, event)
         if found is not None:
             yield found

@@ -50,7 +50,7 @@ def _steers_and_calls(steps: SessionSteps, history: History) -> Iterator[str]:
         first = call.events[0].record
         if isinstance(first, InputPlaced) and first.seq in steers:
             yield _user_said(codec.decode(first.content))
-        is_own_tool = call.kind == "tool" and steps.names.owns(call.step or "")
+        is_own_tool = call.kind == "tool" and steps.names.owns(call.step or "") and not call.is_rejected
         if is_own_tool and not any(first.seq in span for span in void):
             yield f"Tool call: {call_text(call.name, call.input)} {_outcome_of(call)}"
 

@@ -21,6 +21,7 @@ from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.provenance import Provenance
 from agentbook.durable.calls.step_roles import WithRole
 from agentbook.durable.journal.approval_requests import CallToApprove
+from agentbook.durable.journal.block_steps import REJECTED
 from agentbook.durable.journal.records import Answer, Role
 from agentbook.durable.journal.redaction import LocalRedactor
 
@@ -54,6 +55,10 @@ class StepNames:
     def of_call(self, call: AdapterCall) -> str:
         """Return the name of a call's step, without its scope and its number."""
         return call.step or f"{call.name}-{self.place(call.turn, call.position)}"
+
+    def of_rejection(self, call: AdapterCall) -> str:
+        """Return the name of the step that notes a rejected call. It lacks the tool's name, which may be invented."""
+        return f"{REJECTED}-{self.place(call.turn, call.position)}"
 
     def numbered(self, what: str, number: int) -> str:
         if number == 1:
