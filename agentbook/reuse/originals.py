@@ -44,6 +44,7 @@ from agentbook.history.calls import PROMPT, Call, CallKind, Event
 from agentbook.history.run_history import History
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.models.model import as_reply
+from agentbook.reuse import retried_turns
 
 _SHORT_INPUT = 300
 
@@ -283,15 +284,8 @@ def _end_of(call: Call) -> float:
 
 
 def _usable(calls: Sequence[Call], path: Sequence[Call]) -> list[Call]:
-    # A turn's calls by position are those of its last attempt, or of the attempt that holds the point.
-    attempts = {(call.run, call.iteration): call.attempt for call in (*calls, *path) if _is_positional(call)}
-    usable: list[Call] = []
-    for call in calls:
-        if _refusal(call) is not None:
-            continue
-        if not _is_positional(call) or attempts[call.run, call.iteration] == call.attempt:
-            usable.append(call)
-    return usable
+    discarded = retried_turns.discarded(calls, keeping=path)
+    return [call for call in calls if call not in discarded and _refusal(call) is None]
 
 
 def _as_point(call: OriginalCall, value: list[JsonValue]) -> OriginalCall:
@@ -319,7 +313,11 @@ def _stops_before(point: Call, records: Sequence[Stopped], usable: Sequence[Call
 
 
 def place_of_call(call: Call) -> str:
-    return place_of(call.run, call.kind, identity_of(call)[0])
+    """Return the place at which another run makes a recorded call. That run needs none of the retries."""
+    key, _ = identity_of(call)
+    if role_of(call) is not None:
+        key = retried_turns.without_retries(key)
+    return place_of(call.run, call.kind, key)
 
 
 def is_answerable(call: Call) -> bool:
@@ -366,10 +364,6 @@ def _ancestry(call: Call | None) -> Iterable[Call]:
         call = call.parent
 
 
-def _is_positional(call: Call) -> bool:
-    return call.step is None and call.kind in ("model", "tool")
-
-
 def role_of(call: Call) -> Role | None:
     for event in reversed(call.events):
         role = getattr(event.record, "role", None)
@@ -413,12 +407,12 @@ def message_of(record: InputPlaced) -> dict[str, JsonValue]:
 def frozen_call(call: Call, calls: Sequence[Call]) -> OriginalCall:
     first = call.events[0].record
     end = call.end
-    key, signature = identity_of(call)
+    _, signature = identity_of(call)
     source = f"{root_of(call.run)}#{call.position}" if call.order else call.key
     ended = end.seq if end else 0
     frozen = OriginalCall(
         source=source,
-        place=place_of(call.run, call.kind, key),
+        place=place_of_call(call),
         signature=signature,
         iteration=call.iteration,
         unsafe=call.replay == "unsafe",
