@@ -94,7 +94,7 @@ export class Forker {
 const AGAIN_NOTE = "This starts a new try with your current code, which makes this call again.";
 const EFFECT_NOTE = "The call runs for real, even if an earlier try has had its effect.";
 
-// The "Run it again" `button` of a reused call. For a call with an effect, its `form` asks first.
+// The "Run it again" `button` of a model request or a reused call. For a call with an effect, its `form` asks first.
 export class Repeater {
   /** @param {string} position @param {ab.Send} send */
   constructor(position, send) {

@@ -40,7 +40,7 @@ def _clerk(kernel):
 def test_run_it_again_starts_one_try_although_it_is_sent_twice(kernel):
     card = kernel.execute("card_of('twice', 'One.')\ncard_of('twice', 'Two.')").chat
     assert ask(kernel, card, type="panel", position="1.1")["again"] == "effect"
-    assert "again" not in ask(kernel, card, type="panel", position="1.0")
+    assert ask(kernel, card, type="panel", position="1.0")["again"] == "read"
 
     kernel.execute("clerk = None")
     assert "has no agent `clerk`" in ask(kernel, card, type="run_again", position="1.1")["message"]
@@ -56,6 +56,20 @@ def test_run_it_again_starts_one_try_although_it_is_sent_twice(kernel):
     assert ask(kernel, card, type="show_try", run="another-run")["type"] == "error"
     ask(kernel, card, type="show_try", run="twice--try2")
     assert "again" not in ask(kernel, card, type="panel", position="1.1")
+
+
+def test_a_request_of_the_first_try_runs_again_as_often_as_the_user_asks(kernel):
+    card = kernel.execute("clerk = clerk_with('One.')\ncard_of('often', 'One.')").chat
+    assert "again" not in ask(kernel, card, type="panel", position="1.1")
+
+    for number in (2, 3):
+        assert ask(kernel, card, type="panel", position="2.0")["again"] == "read"
+        ask(kernel, card, type="run_again", position="2.0")
+        assert chat(kernel, card, "completed")["head"]["run"] == f"often--try{number}"
+
+    assert kernel.value("mails.count('often')") == "1"
+    no_cell = kernel.execute("once = book.start(clerk, 'once')\nonce.wait()\nRunCard(once)").chat
+    assert "again" not in ask(kernel, no_cell, type="panel", position="2.0")
 
 
 def test_the_card_of_a_try_that_had_ended_learns_of_the_next_one(kernel):

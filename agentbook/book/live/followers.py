@@ -481,6 +481,10 @@ class LiveChat(LiveView):
         self._tries = TryReader(live.book.core.connection)
         self._earlier: tuple[RunSnapshot, list[EarlierRun]] | None = None
 
+    @property
+    def is_newest_try(self) -> bool:
+        return self._tries.is_newest
+
     def reread_tries(self) -> None:
         """Look for other tries again at the next refresh."""
         self._tries.forget_others()

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from agentbook.base.ids import OPENING, try_id, try_number
-from agentbook.book.tries import OtherEffect, TryReuse, reuse_of, tries_among
+from agentbook.book.tries import OtherEffect, TryReuse, can_have_tries, reuse_of, tries_among
 from agentbook.durable.calls.rereads import Checked, WhyNotRun, why_kept
 from agentbook.durable.journal.approval_requests import argument_lines
 from agentbook.durable.runs import storage
@@ -37,9 +37,15 @@ class TryReader:
     def __init__(self, connection: Connection) -> None:
         self.facts: TryFacts | None = None
         self._connection = connection
+        self._is_try = False
         self._requests = 0
         self._place_read: object = None
         self._calls_read: object = None
+
+    @property
+    def is_newest(self) -> bool:
+        """True if the run is the newest try of its cell, which may be the only one."""
+        return self._is_try and (self.facts is None or self.facts.is_newest)
 
     def forget_others(self) -> None:
         """Let the next `read` look for other tries again. A try that has ended is not told of its successor."""
@@ -48,6 +54,7 @@ class TryReader:
     async def read(self, run: RunSnapshot) -> None:
         if run.as_try is None or run.status == "purged":
             return
+        self._is_try = can_have_tries(run)
         state = (run.ended, self._requests)
         if state != self._place_read:
             self.facts = await self._with_place(run)

@@ -1,15 +1,20 @@
 """A reply that a retry or "Run it again" has replaced answers no later try, check or fork."""
 
+import openai
 import pydantic_ai
 import pytest
 from pydantic_ai.models.function import FunctionModel
 from support import planned_agents
+from support.deadlines import DEADLINE
 from support.library_loops import Setup, openai_loop
 from support.planned_agents import logged, mail
 from support.providers.script import Answer, Call
 from support.providers.server import ModelServer
 
-from agentbook import Agent, FunctionAgent, RunHalted, ToolCall, journaled_tools, tool
+from agentbook import Agent, FunctionAgent, RunHalted, ToolCall, UsageError, journaled_tools, tool
+from agentbook.base.ids import CELL_REQUEST
+from agentbook.base.wrappers import wrap_foreign
+from agentbook.book.starting import Starter
 
 replies: list[str] = []
 """What the model says next, whatever it is asked: a text, or a call such as ``mail a``."""
@@ -64,6 +69,14 @@ def counter(request, url):
 
 def start(book, agent, **options):
     return book.start(agent, "How many?", cell="count", **options)
+
+
+def again(run, agent, position):
+    return run.book.get(Starter(run.book.core).start_again(run.id, wrap_foreign(agent), position))
+
+
+def requests_of(run):
+    return [call.position for call in run.calls() if call.kind == "model"]
 
 
 def retry_after_halt(run):
@@ -137,3 +150,64 @@ def test_a_try_passes_the_empty_replies_that_a_resume_has_overcome(book):
     first.wait()
 
     assert start(book, agent, reread=True).wait() == "Three."
+
+
+@pytest.mark.rule("a-try-repeats-no-effect")
+def test_run_it_again_sends_one_request_whose_reply_later_tries_keep(book, counter):
+    replies[:] = ["mail a", "1", "2", "3"]
+    first = start(book, counter)
+    assert first.wait() == 1
+
+    second = again(first, counter, "2.0")
+    assert second.wait() == 2
+    third = again(second, counter, "2.0")
+    assert third.wait() == 3
+
+    assert start(book, counter).id == third.id
+    assert start(book, counter, reread=True).wait() == 3
+    replies[:] = ["mail b"]
+    changed = again(book.get("count--try4"), counter, "1.0")
+    assert 'An earlier try has already called mail(text="a")' in changed.pending(DEADLINE)[0].prompt
+    assert logged("mail") == ["mail a"]
+
+
+def test_run_it_again_in_a_follow_up_copies_the_answer_that_a_retry_has_given(book, counter):
+    replies[:] = ["many", "1", "2", "3"]
+    first = start(book, counter, conversation=True)
+    retry_after_halt(first)
+    first.follow_up("And now?", request_id=f"{CELL_REQUEST}now")
+    assert first.wait() == 2
+    with pytest.raises(UsageError, match="a retry has replaced it"):
+        again(first, counter, "1.0")
+
+    assert again(first, counter, requests_of(first)[-1]).wait() == 3
+
+
+def test_a_vote_keeps_one_reply_for_each_request_in_its_place(book, url):
+    def vote(message):
+        return [openai_loop(message, Setup([], url)) for _ in range(3)]
+
+    voter = FunctionAgent(vote)
+    replies[:] = ["a", "b", "c", "d"]
+    first = start(book, voter)
+    first.wait()
+
+    assert again(first, voter, "2.0").wait() == ["a", "d", "c"]
+    assert start(book, voter, reread=True).wait() == ["a", "d", "c"]
+
+
+def test_a_request_with_remote_tools_cannot_be_run_again(book, url):
+    def pay(message):
+        bank = {"type": "mcp", "server_label": "bank", "server_url": "http://localhost"}
+        with Setup([], url).client(openai.OpenAI) as client:
+            return client.responses.create(
+                model="gpt-5", input=[{"role": "user", "content": message}], tools=[bank]
+            ).output_text
+
+    payer = FunctionAgent(pay)
+    replies[:] = ["Paid."]
+    first = start(book, payer)
+    first.wait()
+
+    with pytest.raises(UsageError, match="remote tools, whose effects would be repeated"):
+        again(first, payer, "1.0")
