@@ -451,7 +451,7 @@ GUARDS = (
     Guard(
         "tries: another effect asks while one is unmatched",
         "reuse/tries.py",
-        "        if guarding:\n",
+        "        if own:\n",
         "        if False:\n",
         "live/book/test_tries.py::test_another_effect_asks_while_an_earlier_one_is_unmatched_even_after_a_try_without_effects[Agent]",
     ),
