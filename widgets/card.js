@@ -171,7 +171,9 @@ export class Card {
     this.requests += 1;
     const id = `${this.id}.${this.requests}`;
     this.expect(id, done, quiet);
-    this.model.send({ ...message, id });
+    // With the run that this view shows, the kernel recognizes a click that an earlier one has overtaken.
+    const startsTry = ["update", "run_again"].includes(message.type);
+    this.model.send(startsTry ? { ...message, id, shown: this.run } : { ...message, id });
   }
 
   // Show a busy notice if the kernel does not acknowledge a request promptly, unless it is `quiet`.

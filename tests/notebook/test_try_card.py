@@ -46,8 +46,8 @@ def test_run_it_again_starts_one_try_although_it_is_sent_twice(kernel):
     assert "has no agent `clerk`" in ask(kernel, card, type="run_again", position="1.1")["message"]
     kernel.execute("clerk = clerk_with('Two.')\nnamesake = clerk_with('Three.')")
 
-    kernel.send(card, {"type": "run_again", "id": "first click", "position": "1.1"})
-    assert ask(kernel, card, type="run_again", position="1.1")["type"] == "done"
+    for _ in range(2):
+        assert ask(kernel, card, type="run_again", position="1.1", shown="twice--try2")["type"] == "done"
 
     shown = chat(kernel, card, "completed")
     assert shown["head"]["run"] == "twice--try3"
@@ -194,8 +194,9 @@ def test_update_starts_one_try_from_the_cards_message_which_the_cell_then_shows(
     kernel.execute("prices.update(lamp=11, desk=21)")
     opening, later = execute()
 
-    kernel.send(later.chat, {"type": "update", "id": "first click"})
-    assert ask(kernel, later.chat, type="update")["type"] == "done"
+    shown = chat(kernel, later.chat, "completed")["head"]["run"]
+    for _ in range(2):
+        assert ask(kernel, later.chat, type="update", shown=shown)["type"] == "done"
 
     kernel.until(lambda: answers(ask(kernel, later.chat, type="snapshot")["chat"]) == ["desk 21"])
     frame = chat(kernel, later.chat, "completed")["frame"]

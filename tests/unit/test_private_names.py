@@ -104,6 +104,7 @@ PYDANTIC_AI = {
     "BaseDurabilityCapability._invoke_capability_operation": "overridden: keeps a sub-agent out of a durable unit",
     "BaseDurabilityCapability._models_by_id": "no public method registers a model after construction",
     "BaseDurabilityCapability._prepare_workspace": "overridden: accepts the workspace that a sub-agent inherits",
+    "pydantic_ai._utils": "has the only switch with which a cancelled run does not wait for a tool's thread",
     "BinaryContent._identifier": "the field that holds a file's name, if the user has given one",
     "FileUrl._media_type": "like `_identifier`, for the type",
     "EvaluatorContext._span_tree": "the only way to give an evaluator the spans of a recorded run",

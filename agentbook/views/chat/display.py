@@ -14,7 +14,8 @@ The HTML has no scripts and loads nothing. All text from models, tools and users
 The commands are those of `book/live/chat_actions.py`. A command for a halt carries its ``subject`` and ``since``, so
 that a duplicate cannot resolve the next halt. A notebook's card also accepts these, after which all its views get a
 snapshot of another run: ``show_try`` with the ``run`` of a try, ``show_newest``, ``show_original``, ``show_fork``,
-``update``, and ``run_again`` with the ``position`` of a call whose panel has ``again``.
+``update``, and ``run_again`` with the ``position`` of a call whose panel has ``again``. The last two are ignored
+unless their ``shown`` is the card's present run.
 
 The reply to ``compare`` has the ``comparison`` with the previous try or a fork's original, as HTML. The reply to
 ``edit`` has the ``field`` of an entry's value, and the reply to ``fork`` has the fork's ``run``, which the card shows.
