@@ -64,12 +64,13 @@ class Recording:
         return {value for path, value in leaves(self.request.get("tools") or []) if path in paths}
 
     @property
-    def offers_provider_tools(self) -> bool:
-        """True if the request lets OpenAI or Anthropic run a tool, such as a search."""
+    def uses_provider_features(self) -> bool:
+        """True if the request lets the provider compact the conversation, or run a tool such as a search."""
         tools = self.request.get("tools") or []
-        return self.format != "gemini" and any(
-            tool.get("type", "custom") not in ("function", "custom") for tool in tools
-        )
+        if self.format == "gemini":
+            return any("functionDeclarations" not in tool and "function_declarations" not in tool for tool in tools)
+        has_provider_tool = any(tool.get("type", "custom") not in ("function", "custom") for tool in tools)
+        return has_provider_tool or "context_management" in self.request
 
     @property
     def called_tools(self) -> list[str]:

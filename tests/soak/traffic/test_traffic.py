@@ -44,7 +44,8 @@ KINDS = {
 
 DIFFERENCES = [
     ("own", "tool_use_failed", "Agent sends the same request again, where Pydantic AI tells the model of its mistake"),
-    ("own", "MAX_TOKENS", "Agent halts on a truncated reply, which Pydantic AI returns as the answer"),
+    ("own", 'MAX_TOKENS|"finish_reason": "length"', "Agent halts on a truncated reply, which Pydantic AI returns"),
+    ("own", r'\A(?![\s\S]*"text")[\s\S]*"inlineData"', "Agent answers with a picture, where Pydantic AI asks again"),
 ]
 """The known differences: the kind of agent, a pattern in the reply, and the reason. Each such reply must differ."""
 
@@ -91,18 +92,22 @@ def letters(text: str) -> str:
     return re.sub("[^A-Za-z]", "", text)
 
 
-def times_shown(answer: str, run: agentbook.Run) -> float:
-    """Return how often the chat has the longest phrase of an answer, relative to the answer itself."""
-    phrase = letters(max(re.findall("[A-Za-z ]+", answer), key=len))
+def check_shown_once(answer: str, run: agentbook.Run) -> None:
+    """Check that the chat has the longest phrase of an answer as often as the answer itself does."""
+    phrase = letters(max(re.findall("[A-Za-z ]*", answer), key=len))
+    if len(phrase) < 20:
+        return  # a link or a title may have it too
     page = BeautifulSoup(run.chat._repr_mimebundle_()["text/html"], "html.parser")
-    said = "".join(entry.get_text() for entry in page.select(".ab-entry.ab-agent"))  # the reasoning may have it too
-    return letters(said).count(phrase) / letters(answer).count(phrase)
+    for sources in page.select(".ab-sources"):
+        sources.extract()
+    said = "".join(entry.get_text() for entry in page.select(".ab-entry.ab-agent"))  # without the reasoning
+    assert letters(said).count(phrase) == letters(answer).count(phrase)
 
 
 def cases(chosen: list[Recording]) -> Iterator[object]:
     for recording in chosen:
         for kind in KINDS:
-            if kind == "own" and recording.offers_provider_tools:
+            if kind == "own" and recording.uses_provider_features:
                 continue  # `Agent` never sends such a request
             known = (reason for of, pattern, reason in DIFFERENCES if of == kind and re.search(pattern, recording.body))
             marks = [pytest.mark.xfail(reason=reason) for reason in known]
@@ -119,8 +124,8 @@ def test_a_started_agent_does_what_the_plain_one_does(book, server, recording, k
     cell = uuid.uuid4().hex
     run = book.start(agent, QUESTION, cell=cell, conversation=True)
     assert run.wait() == answer
-    if isinstance(answer, str) and len(letters(answer)) > 20:
-        assert times_shown(answer, run) == 1
+    if isinstance(answer, str):
+        check_shown_once(answer, run)
     run.follow_up(FOLLOW_UP)
     last_answer = run.wait()
     assert list(differences(expected, without(kind.own_fields, server.requests))) == []
