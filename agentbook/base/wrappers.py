@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextvars import ContextVar, copy_context
+from functools import cache
 from pkgutil import resolve_name
 from typing import Any, Protocol, TypeVar, cast
 
-from agentbook.base.errors import MissingExtra
+from agentbook.base.errors import MissingExtra, UsageError
 from agentbook.base.optional_libraries import loaded_class
 
 T = TypeVar("T")
@@ -37,3 +39,33 @@ def try_wrap_foreign(value: object) -> object:
         return wrap_foreign(value)
     except (ImportError, MissingExtra):
         return value
+
+
+def is_overridden() -> bool:
+    """Return whether the caller is inside ``with agent.override(…)`` of any Pydantic AI agent."""
+    agent_class = loaded_class("pydantic_ai.agent", "Agent")
+    if not isinstance(agent_class, type):
+        return False
+    names = _override_variables(agent_class)
+    return any(variable.name in names for variable in copy_context())
+
+
+@cache
+def _override_variables(agent_class: type[Any]) -> set[str]:
+    """Return the names of the context variables in which each agent keeps its overrides. No public name shows them."""
+    attributes = cast("dict[str, object]", vars(agent_class()))
+    return {value.name for value in attributes.values() if isinstance(value, ContextVar)}
+
+
+def refuse_override(action: str) -> None:
+    """Raise `UsageError` inside ``with agent.override(…)``, before a worker executes code for the caller.
+
+    An override lives in the caller's context, and a run may continue after the block or in another process. The
+    override of any agent counts, because a tool, a workflow or a function may call that agent.
+    """
+    if is_overridden():
+        raise UsageError(
+            f"Cannot {action} inside `with agent.override(…)`: a worker does not see the override, and would use the "
+            "real model and tools. Create an agent with the replacements, and start it outside the block. Or call the "
+            "agent yourself, which keeps the override: agent.run_sync(…, capabilities=[Durable(ID)])."
+        )

@@ -15,6 +15,7 @@ from agentbook.base import codec
 from agentbook.base.errors import JournalError, UsageError
 from agentbook.base.ids import check_run_id, new_run_id, root_of
 from agentbook.base.state.values import unpack
+from agentbook.base.wrappers import refuse_override
 from agentbook.book.commands.operations import Result
 from agentbook.book.initial_state import InitialState
 from agentbook.book.reading.export import LoadedRun, loaded, read_tree
@@ -83,6 +84,7 @@ class _NewFork:
         run_id = _id_of_fork(was, change, origin)
         what = None
         if was.driver != "cell":
+            refuse_override("start a fork")  # first, because an override makes the agent look edited
             what = self._code(elsewhere)
         fork, frozen, redacted = self._frozen()
         labels = {"fork": was.run}

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 from agentbook.base import codec
 from agentbook.base.errors import ConfigError, HaltSignal, Paused, ResumeHalt
-from agentbook.base.wrappers import wrap_foreign
+from agentbook.base.wrappers import refuse_override, wrap_foreign
 from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.named.step_functions import StepCall, step_call
 from agentbook.durable.calls.named.step_tasks import StepOutcome
@@ -24,6 +24,7 @@ CANCELLED_BY_CELL = "cancelled by the cell"
 
 def agent_call(name: str, agent: object, message: object, *, repeat: bool = False) -> StepCall:
     """Validate the arguments of `run.agent`. The agent is matched by name, so its run resumes after a code fix."""
+    refuse_override("call run.agent")
     agent = wrap_foreign(agent)
     if not isinstance(agent, AgentLike):
         raise ConfigError(f"run.agent expected an Agent, got {agent!r:.80}. {_advice_for(agent)}")
