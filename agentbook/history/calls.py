@@ -244,6 +244,7 @@ class Call:
         saga: the saga that a step belongs to.
         branch: the path of the asyncio task that made a step, question or sleep.
         elapsed: True once the run has continued past a sleep's deadline, or has ended. Most sleeps record no end.
+        is_withdrawn: True for a message that was withdrawn during a halt, and for the discarded replies to it.
         is_exported: True if the call is shown in an export, whose reader does not have the run's other tries.
         within: the call of the same run that encloses this one: a tool, or the prompt of an agent in a workflow.
         parent: the call that started this call's run, if that run is a sub-agent.
@@ -271,6 +272,7 @@ class Call:
     saga: str | None = None
     branch: tuple[int, ...] = ()
     elapsed: bool = False
+    is_withdrawn: bool = False
     is_exported: bool = False
     within: Call | None = None
     parent: Call | None = None

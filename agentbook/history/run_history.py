@@ -39,6 +39,7 @@ from agentbook.durable.journal.records import (
     SagaFailed,
     StepAttempt,
     StepError,
+    StepRuling,
     StepSkipped,
     StepStarted,
     StepValue,
@@ -315,6 +316,8 @@ class History:
             self.claims.endings[event.claim] = record
         elif isinstance(record, SagaFailed | SagaCompensated):
             self.rollbacks.append(event)
+        elif isinstance(record, StepRuling) and record.ruling == "withdrawn":
+            self._withdraw(record.name)
         else:
             self._add_to_call(event)
         self._track_sleeps(event)
@@ -325,6 +328,15 @@ class History:
         if record.kind in FENCING and event.kind != "skipped":
             self.claims.add_fence(record)
         return event
+
+    def _withdraw(self, request_id: str) -> None:
+        """Mark a message and the replies since. Each was discarded, or the message could not have been withdrawn."""
+        for message in self.calls:
+            if message.kind != "input" or message.key != request_id:
+                continue
+            message.is_withdrawn = True
+            for call in self.calls[message.order :]:
+                call.is_withdrawn |= call.kind == "model" and call.status == "completed"
 
     def _add_to_call(self, event: Event) -> None:
         call = self._call_of(event)

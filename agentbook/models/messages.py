@@ -357,11 +357,14 @@ class TruncatedReply(ModelError):
         self.reply = reply
 
 
-def reject_truncated(reply: ModelReply, model: str) -> ModelReply:
+def reject_truncated(reply: ModelReply, model: str, reason: str = "") -> ModelReply:
+    """Raise `TruncatedReply` unless a reply is complete. `reason` is the provider's own explanation."""
     if not reply.finish or reply.finish.lower() in _COMPLETE:
         return reply
     other = (f"finish={reply.finish!r}", "If the reply is complete, omit `finish` from the ModelReply")
     why, advice = _TRUNCATED.get(reply.finish, other)
+    if reason:
+        why += f" (the provider says {reason!r:.300})"
     if reply.tool_calls:
         where = f"in a call to {reply.tool_calls[-1].name} (no tool calls were executed)"
     elif reply.text:

@@ -424,11 +424,13 @@ def frozen_call(call: Call, calls: Sequence[Call]) -> OriginalCall:
             frozen.input = tool_input
     if isinstance(first, InputPlaced):
         frozen.value = message_of(first)
+        if call.is_withdrawn:
+            frozen.state = "open"
     elif isinstance(first, Timer):
         frozen.value = first.wake_at
         if not (end or _slept_alone(first, calls)):
             frozen.state = "open"
-    elif end is None or not _is_reusable(call):
+    elif end is None or call.is_withdrawn or not _is_reusable(call):
         frozen.state = "open"
     elif end.kind in ("interrupted", "unanswered"):
         frozen.state = "unknown"

@@ -73,4 +73,5 @@ class ReadOnlyCard:
 def _without_controls(ask: Ask, number: int) -> Ask:
     """Return what a request shows without its buttons and forms."""
     title = ask.title if ask.html is None else ""
-    return Ask(ask.kind, str(number), title, ask.detail, held=ask.held, difference=ask.difference, html=ask.html)
+    shown = Ask(ask.kind, str(number), title, ask.detail, held=ask.held, difference=ask.difference, html=ask.html)
+    return replace(shown, body=ask.body)

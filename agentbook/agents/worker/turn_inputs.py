@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from datetime import datetime, timedelta
+from typing import Any
 
 from agentbook.agents.worker.turn_claim import TurnClaim
 from agentbook.base.errors import InputsQueued
@@ -33,8 +34,8 @@ class TurnInputs:
         return bool(self._placement.placed) or (copies is not None and copies.has_inputs)
 
     @library
-    async def place(self, mode: str, *more: str) -> list[Placed]:
-        """See `TaskContext.place_inputs`."""
+    async def place(self, mode: str, *more: str, adds_queued: bool = True) -> list[Placed]:
+        """See `TaskContext.place_inputs`. Without `adds_queued`, return only recorded and copied inputs."""
         journal = self._journal
         journal.check()
         copied = await _send_as_before(journal, self._place.iteration, journal.position)
@@ -44,26 +45,32 @@ class TurnInputs:
         if is_early and not copied and (mode, *more) == ("steer",):
             return []
         # Copied messages get the request that they had before, so that its reply can be reused.
-        others = not (is_early or copied)
+        others = adds_queued and not (is_early or copied)
         records = await self._placement.place(mode, journal.position, *more, first=copied, others=others)
         if copies is not None:
+            behind = await _send(journal, copies.inputs_behind(record.request_id for record in records))
+            if behind:
+                records += await self._placement.place(mode, journal.position, *more, first=behind, others=False)
             copies.note_inputs(record.request_id for record in records)
         return [Placed.of(record) for record in records]
 
-    async def place_before(self, name: str, mode: str) -> None:
+    async def place_before(self, name: str, modes: Sequence[str]) -> None:
         self._journal.check()
         await _send_as_before(self._journal, self._place.iteration, before=name)
-        await self._placement.place_before(name, mode, self._journal.position)
+        await self._placement.place_before(name, modes, self._journal.position)
 
     async def opening(self, *, adds_queued: bool = True) -> list[Placed]:
-        """Return the inputs that a step-based turn starts with. None are added after a model reply or unsafe step."""
+        """Return the inputs that a step-based turn starts with.
+
+        None are added after a model reply or an unsafe step. Nor are they after a steer that a step has read, which
+        they would overtake.
+        """
         fold = self._journal.writer.fold
-        if adds_queued and not fold.has_reacted(self._place.iteration):
+        iteration = self._place.iteration
+        has_steer = any(record.iteration == iteration for record in fold.facts.placed)
+        if adds_queued and not (has_steer or fold.has_reacted(iteration)):
             await self.place(*MODES)
-        inputs: list[Placed] = []
-        for mode in MODES:
-            inputs += [Placed.of(record) for record in recorded(fold, self._place.attempt, mode, 0)]
-        return inputs
+        return [Placed.of(record) for record in recorded(fold, self._place.attempt, MODES, 0)]
 
     def left(self) -> list[Placed]:
         """See `TaskContext.left_inputs`."""
@@ -110,9 +117,12 @@ async def _send_as_before(
     copies = journal.services.copies
     if copies is None:
         return []
+    diverged = journal.writer.fold.spent.model_calls > 0
+    return await _send(journal, copies.inputs_at(iteration, position, before, diverged=diverged))
+
+
+async def _send(journal: TurnJournal, messages: Sequence[dict[str, Any]]) -> list[str]:
     writer = journal.writer
-    diverged = writer.fold.spent.model_calls > 0
-    messages = copies.inputs_at(iteration, position, before, diverged=diverged)
     for message in messages:
         await submit(writer.connection, writer.place.run, writer.place.step, redactor=writer.redactor, **message)
     return [message["request_id"] for message in messages]

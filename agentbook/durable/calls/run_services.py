@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, runtime_checkable
 
@@ -77,8 +77,8 @@ class TurnPort(Protocol):
         """Stream text from the step `name`, or from the code itself if the name is empty."""
         ...
 
-    async def place_before(self, name: str, mode: str) -> None:
-        """Record that the step `name` consumes the queued user messages of `mode`, such as ``steer``."""
+    async def place_before(self, name: str, modes: Sequence[str]) -> None:
+        """Record that the step `name` consumes the queued user messages of `modes`, such as ``steer``."""
         ...
 
 

@@ -10,6 +10,7 @@ from typing import cast
 from pydantic import JsonValue
 
 from agentbook.base.errors import AgentbookError, Failure, PayloadTooLarge, ToolError, ValueNotJournalable
+from agentbook.base.provider_errors import provider_failure
 from agentbook.durable.journal.approval_requests import is_restart
 from agentbook.durable.journal.error_locations import with_cell_numbers
 from agentbook.durable.journal.fenced_writer import Writer
@@ -61,9 +62,14 @@ def error_info(error: BaseException | str) -> ErrorInfo:
     kind = type(error).__name__
     try:
         text, trace = _text_and_trace(error)
+        failure = provider_failure(error)
     except Exception as broken:  # noqa: BLE001 - user code: whatever its `__str__` raises must not hide the error itself
         text = trace = f"<str() raised {type(broken).__name__}>"
-    return ErrorInfo(type=kind, message=shortened(text), traceback=shortened(with_cell_numbers(trace)))
+        failure = None
+    info = ErrorInfo(type=kind, message=shortened(text), traceback=shortened(with_cell_numbers(trace)))
+    if failure is None:
+        return info
+    return info.model_copy(update={"message": shortened(failure.reason), "body": shortened(failure.body)})
 
 
 def as_written(error: BaseException) -> str:

@@ -141,6 +141,7 @@ class Waiting:
         known: for a halted call, as in `ResumeHalt`.
         error: the exception and its location, if the run's own code raised one.
         problem: for such an exception, the `cause` without the commands with which to continue. Otherwise "".
+        body: if that exception reports the error or refusal of a model's provider, its JSON. Otherwise "".
         until: the deadline of a question or approval (RFC 3339), or "" if there is none.
         answers: the permitted answers, safest first. Every view shows this list, and commands refuse any other answer.
         code: templates of the Python calls for the main `answers`, on one line. Without answers, what to do instead.
@@ -195,6 +196,7 @@ class Waiting:
     warning: str = ""
     held_by_try: bool = False
     problem: str = ""
+    body: str = ""
     known: Known | None = None
     tool: str = ""
     reasons: tuple[ShownReason, ...] = ()

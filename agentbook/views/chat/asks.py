@@ -27,13 +27,14 @@ from agentbook.views import values
 from agentbook.views.chat.types import Ask
 from agentbook.views.reads import with_code
 from agentbook.views.tries import changes_between
-from agentbook.views.untrusted_text import clipped, visible
+from agentbook.views.untrusted_text import clipped, prose, visible
 
 UNSAFE = '<span class="ab-unsafe" title="After a crash, this call is not started again.">unsafe</span>'
 _IN_TURN = re.compile(r"(\A|/)\d+\.\d")
 _COMPARED = 100_000  # characters of an argument
 _LINE = 2_000
 _LINES = 100
+_BODY = 8_000
 _TITLE = '<div class="ab-asked">'
 
 
@@ -82,6 +83,14 @@ def hint(text: str) -> str | None:
     if not text:
         return None
     return f'<div class="ab-hint">{with_code(printable(text), "`")}</div>'
+
+
+def provider_body(body: str) -> str | None:
+    """Render the JSON of a provider's error, folded."""
+    if not body:
+        return None
+    shown = values.text(prose(body, _BODY))
+    return f'<details class="ab-disclosure"><summary>The provider’s response</summary>{shown}</details>'
 
 
 def _reason(text: str) -> str:

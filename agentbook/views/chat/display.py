@@ -459,7 +459,8 @@ def _html_ask(ask: Ask) -> str:
     labels = " · ".join(button.label.removesuffix("…") for button in ask.buttons)
     answers = values.lines(labels) if labels else ""
     title = ask.html or f'<b class="ab-text">{escape(ask.title)}</b>'
-    return f'<div class="ab-ask ab-ask-{ask.kind}" role="group">{title}{detail}{ask.difference or ""}{answers}</div>'
+    more = ask.difference or ask.body or ""
+    return f'<div class="ab-ask ab-ask-{ask.kind}" role="group">{title}{detail}{more}{answers}</div>'
 
 
 def _html_input(message: InputStatus) -> str:

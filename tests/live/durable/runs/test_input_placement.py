@@ -9,6 +9,7 @@ from support.journal_steps import Step, outcome
 
 from agentbook.base import failpoints
 from agentbook.base.errors import ConfigError, Fenced
+from agentbook.base.ids import CELL_REQUEST
 from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal.records import InputPlaced
 from agentbook.durable.journal.redaction import Redactor
@@ -80,6 +81,34 @@ async def test_inputs_are_placed_in_the_order_of_their_first_submission(talk):
     assert await talk.states() == dict.fromkeys(["z", "m", "a"], "placed")
     assert placement.placed == ["z", "m", "a"]
     assert await placement.place("steer", journal.position) == []
+
+
+async def test_the_inputs_of_one_request_keep_their_order_in_a_replay(talk):
+    await talk.says("f1", mode="follow_up")
+    await talk.says("s1")
+    _, placement = await talk.holder()
+    assert ids(await placement.place("steer", 0, "follow_up")) == ["f1", "s1"]
+    await talk.says("s2")
+    await talk.says("f2", mode="follow_up")
+    for _ in range(2):
+        _, placement = await talk.holder()
+        assert ids(await placement.place("steer", 0, "follow_up")) == ["f1", "s1", "s2", "f2"]
+
+
+async def test_a_steer_overtakes_the_follow_up_of_a_cell_that_stays_queued(talk):
+    await talk.says(f"{CELL_REQUEST}1", f"{CELL_REQUEST}2", mode="follow_up")
+    await talk.says("s")
+    _, placement = await talk.holder()
+    assert ids(await placement.place("steer", 0, "follow_up")) == [f"{CELL_REQUEST}1", "s"]
+
+
+async def test_a_request_of_an_older_journal_is_replayed_with_its_steers_first(talk):
+    journal, _ = await talk.holder()
+    for name, mode in [("f", "follow_up"), ("s", "steer")]:
+        await journal.writer.append(InputPlaced(request_id=name, mode=mode, content=name, position=0), what=name)
+    await call(journal)
+    _, placement = await talk.holder()
+    assert ids(await placement.place("steer", 0, "follow_up")) == ["s", "f"]
 
 
 async def test_each_mode_is_placed_where_it_is_requested(talk):

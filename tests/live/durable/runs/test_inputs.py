@@ -71,8 +71,9 @@ def test_steer_joins_after_the_tool_calls_and_follow_up_after_the_final_answer(b
         ["hi", "assistant", "tool", "use staging"],
         ["hi", "assistant", "tool", "use staging", "assistant", {"and": "then"}],
     ]
+    wait_until(lambda: run.inputs()[0].state == "done")
     assert [(each.request_id, each.state, each.iteration, each.position) for each in run.inputs()] == [
-        ("f", "done", 1, 1),
+        ("f", "done", 2, 0),
         ("s", "done", 1, 0),
     ]
 

@@ -1,0 +1,56 @@
+"""Separates the reason in a model provider's error from the JSON that client libraries put into its message."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, NamedTuple, cast
+
+from agentbook.base.optional_libraries import loaded_class
+
+_CLIENTS = ("openai", "anthropic", "groq")
+"""The clients that have an ``APIStatusError`` with `status_code` and `body`."""
+
+
+class ProviderFailure(NamedTuple):
+    """What a provider has answered instead of a reply: `reason` is a sentence, and `body` is indented JSON or text."""
+
+    reason: str
+    body: str
+
+
+def provider_failure(error: BaseException) -> ProviderFailure | None:
+    """Return what an error of Pydantic AI or of a provider's client reports. Return None for any other error."""
+    fields: Any = error
+    if isinstance(error, loaded_class("pydantic_ai.exceptions", "UnexpectedModelBehavior")) and fields.body:
+        return ProviderFailure(fields.message, fields.body)
+    if isinstance(error, loaded_class("pydantic_ai.exceptions", "ModelHTTPError")):
+        suggestion = fields.suggested_model_id and f"Did you mean {fields.suggested_model_id!r}?"
+        return _of_status(fields.status_code, fields.body, suggestion, getattr(error, "hint", None))
+    if any(isinstance(error, loaded_class(client, "APIStatusError")) for client in _CLIENTS):
+        return _of_status(fields.status_code, fields.body)
+    if isinstance(error, loaded_class("google.genai.errors", "APIError")):
+        return _of_status(fields.code, fields.details)
+    return None
+
+
+def _of_status(status: int, body: object, *advice: str | None) -> ProviderFailure | None:
+    if not isinstance(body, dict | list):
+        return None  # the error's own message has no JSON
+    body = cast("object", body)
+    # An error in a stream arrives after the status 200.
+    reason = (
+        "The provider has reported an error" if status == 200 else f"The provider has answered with status {status}"
+    )
+    message = message_in(body)
+    reason += f": {message}" if message else "."
+    return ProviderFailure(
+        " ".join(filter(None, [reason, *advice])), json.dumps(body, indent=2, ensure_ascii=False, default=str)
+    )
+
+
+def message_in(body: object) -> str:
+    """Return the ``message`` of an error's body on one line. Most providers nest it in ``error``."""
+    if isinstance(body, dict):
+        fields = cast("dict[str, object]", body)
+        return message_in(fields.get("message") or fields.get("error"))
+    return " ".join(body.split()) if isinstance(body, str) else ""
