@@ -49,8 +49,24 @@ def _of_status(status: int, body: object, *advice: str | None) -> ProviderFailur
 
 
 def message_in(body: object) -> str:
-    """Return the ``message`` of an error's body on one line. Most providers nest it in ``error``."""
-    if isinstance(body, dict):
-        fields = cast("dict[str, object]", body)
-        return message_in(fields.get("message") or fields.get("error"))
-    return " ".join(body.split()) if isinstance(body, str) else ""
+    """Return the message in an error's body on one line, or "" if it has none. Most providers nest it in ``error``."""
+    fields: Any = body
+    match fields:
+        case {"message": str(message), "metadata": {"raw": raw}} if raw:  # OpenRouter passes on its provider's error
+            return f"{message_in(message)}: {_passed_on(raw)}"
+        case {"message": message} if message:
+            return message_in(message)
+        case {"error": error} | [{"error": error}]:  # Google's OpenAI endpoint sends a list
+            return message_in(error)
+        case str():
+            return " ".join(fields.split())
+        case _:
+            return ""
+
+
+def _passed_on(error: object) -> str:
+    text = error if isinstance(error, str) else json.dumps(error, default=str)
+    try:
+        return message_in(json.loads(text)) or message_in(text)
+    except (ValueError, RecursionError):
+        return message_in(text)
