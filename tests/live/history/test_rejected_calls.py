@@ -57,6 +57,13 @@ def test_pydantic_ai_rejects_invalid_arguments_and_an_unknown_tool(book):
     assert sorted(started) == ["1.1", "1.2", "1.3", "1.4"]
 
 
+def test_the_chat_shows_the_error_of_a_failed_loop_only_in_its_halt(book):
+    run = book.start(billing(*[[ToolCallPart("refund", {"cents": "lots"})]] * 4), "Refund.")
+    with pytest.raises(RunHalted):
+        run.wait()
+    assert str(run.chat).count("ToolRetriesExceeded: ") == 1
+
+
 def test_a_call_beside_the_final_answer_that_has_not_run_has_a_row(book):
     reply = [ToolCallPart("final_result", {"cents": 5}), ToolCallPart("refund", {"cents": 5})]
     agent = billing(reply, reply[:1], output_type=Receipt, end_strategy="early")
