@@ -34,6 +34,7 @@ _READS = {
 
 _DELEGATE = "SubAgentToolset.delegate_task"
 _DELEGATES = "agentbook_delegates"
+_IN_RUN_STATE = "RunStatePlanStore"
 _WORKSPACE_READS = ("exists", "list_dir", "read_bytes", "realpath", "stat")
 
 
@@ -150,7 +151,12 @@ class PlanInMemory:
         if planning is None or (is_fork and not _has_own_plan(planning)):
             return None
         store = planning.resolve_store(ctx)
-        return cls(store) if _class_of(store) == "InMemoryPlanStore" else None
+        return cls(store) if _class_of(store) in ("InMemoryPlanStore", _IN_RUN_STATE) else None
+
+    @property
+    def is_in_result(self) -> bool:
+        """True if the plan is a capability's state, whose changes Pydantic AI puts into the call's result."""
+        return _class_of(self.store) == _IN_RUN_STATE
 
     async def dump(self) -> list[object]:
         return [item.model_dump(mode="json") for item in await self.store.get_items()]

@@ -415,7 +415,7 @@ def test_a_sub_agent_that_the_model_has_given_up_does_not_continue_in_a_replay(b
             await asyncio.Event().wait()
         raise ModelHTTPError(500, "cashier")
 
-    cashier = SubAgent(office.cashier(capabilities=[hooks]), timeout_seconds=0.5 if failure == "timeout" else None)
+    cashier = SubAgent(office.cashier(capabilities=[hooks]), timeout=0.5 if failure == "timeout" else None)
     capabilities = [Planning(), SubAgents([cashier], contain_errors=True), failing_once(4)]
     agent = office.manager("delegate plan read read", capabilities)
     if host == "Durable":
