@@ -18,6 +18,8 @@ from support.providers.script import Answer
 from agentbook import ConfigError
 from agentbook.crashlab.pickling import pickled
 
+MISSING = object()
+
 
 @pytest.mark.parametrize("name", used_agents.AGENTS)
 def test_an_agent_that_has_answered_answers_in_a_child_process(provider, tmp_path, name):
@@ -49,6 +51,10 @@ def test_a_copied_client_verifies_servers_like_the_original():
     assert copy.check_hostname
     assert copy.minimum_version == ssl.TLSVersion.TLSv1_3
     assert set(copy.get_ca_certs(True)) == set(original.get_ca_certs(True))
+
+
+def test_a_sentinel_of_a_module_keeps_its_identity():
+    assert copy_of({"default": MISSING})["default"] is MISSING
 
 
 def test_the_error_names_the_variable_that_cannot_be_copied(monkeypatch):
