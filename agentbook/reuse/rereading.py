@@ -50,7 +50,8 @@ class ReadComparison:
         """Compare what a model or the user gets from two calls. Printed text is left out, as it often has timings."""
         if (self._error(one), one.changed) != (self._error(other), other.changed):
             return False
-        return codec.same([self._field(one, "output"), one.shown], [self._field(other, "output"), other.shown])
+        part = "content" if self._field(one, "content") and self._field(other, "content") else "output"
+        return codec.same([self._field(one, part), one.shown], [self._field(other, part), other.shown])
 
     def _error(self, call: OriginalCall) -> JsonValue:
         if call.error is not None:
@@ -58,7 +59,7 @@ class ReadComparison:
         return self._field(call, "error") if self._is_adapters else None
 
     def _field(self, call: OriginalCall, name: str) -> JsonValue:
-        """Read an adapter's output or error. Its payload is not compared, as it holds the model's id for the call."""
+        """Read a field of an `AdapterResult`. Its payload is not compared, as it holds the model's id for the call."""
         if self._is_adapters and isinstance(call.value, dict):
             return call.value.get(name)
         return call.value if name == "output" else None

@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import NamedTuple
 
+from pydantic import JsonValue
+
 from agentbook.adapters import as_steps
 from agentbook.adapters.calls import AdapterCall, AdapterResult, digest, returning
 from agentbook.adapters.session.steps import SessionSteps, Work
@@ -78,9 +80,12 @@ class Rereads:
             return None
         if call.policy.state or (call.policy.cache and not self.is_forced):
             return None
+        by_content = False
         if step.value is not None:
-            recorded = codec.digest(step.value.value)
-            has_failed = as_steps.loaded_result(codec.decode(step.value.value)).error is not None
+            before = as_steps.loaded_result(codec.decode(step.value.value))
+            by_content = before.content is not None
+            recorded = _digest(step.value.value, by_content=by_content)
+            has_failed = before.error is not None
         elif step.error is not None:
             recorded = codec.digest([step.error.error.type, step.error.error.message])
             has_failed = True
@@ -89,7 +94,7 @@ class Rereads:
 
         try:
             stored = await self._tools.call_unrecorded(name, call, work)
-            fresh = codec.digest(self._steps.redactor.value(codec.encode(stored)))
+            fresh = _digest(self._steps.redactor.value(codec.encode(stored)), by_content=by_content)
             result = as_steps.loaded_result(stored)
             fails = result.error is not None
             repeat = returning(result)
@@ -128,6 +133,14 @@ class Rereads:
             if is_equal and any(first < effect < last for effect in self._effects):
                 return True
         return False
+
+
+def _digest(stored: JsonValue, *, by_content: bool) -> str:
+    """Identify a stored result by its content or by its output. An older version has stored no content."""
+    if not isinstance(stored, dict):
+        return codec.digest(stored)
+    ignored = "output" if by_content else "content"
+    return codec.digest({name: value for name, value in stored.items() if name != ignored})
 
 
 async def _raise(error: Exception) -> AdapterResult:

@@ -20,6 +20,23 @@ def look(query: str) -> str:
 graph = create_agent(llm, journaled_tools([look], read_only=['look']), system_prompt='Be brief.')
 """
 
+RETRIEVER = """
+import uuid
+from langchain.agents import create_agent
+from langchain_core.documents import Document
+from langchain_core.messages.content import create_text_block
+from langchain_core.tools import tool as langchain_tool
+from langchain_openai import ChatOpenAI
+llm = ChatOpenAI(model='small', use_responses_api=False)
+@langchain_tool(response_format='content_and_artifact')
+def look(query: str):
+    'Look it up.'
+    text = get('/price')
+    return text, [Document(text, id=uuid.uuid4().hex)]
+graph = create_agent(llm, journaled_tools([look], read_only=['look']))
+"""
+IN_BLOCKS = RETRIEVER.replace("return text,", "return [create_text_block(text)],")
+
 GRAPH = """
 from langchain_openai import ChatOpenAI
 from langgraph.graph import END, START, MessagesState, StateGraph
@@ -56,6 +73,10 @@ ROWS = [
     edit("targets of a conditional edge", GRAPH, SWAPPED, ASK),
     edit("code after the last request", ASK, (".text", ".text.upper()"), GRAPH),
     unedited("graph built again, restart", GRAPH, ASK, restart=True),
+    unedited("random ids in an artifact", RETRIEVER, ASK, expects="answered"),
+    unedited("random ids in content blocks", IN_BLOCKS, ASK, expects="answered"),
+    unedited("other content beside an artifact", RETRIEVER.replace("/price", "/daily"), ASK, expects="fresh"),
+    unedited("other content in blocks", IN_BLOCKS.replace("/price", "/daily"), ASK, expects="fresh"),
 ]
 
 

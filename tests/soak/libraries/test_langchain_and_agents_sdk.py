@@ -5,6 +5,7 @@ Run with `make soak NAME=libraries`.
 
 import asyncio
 import json
+import uuid
 from contextlib import closing
 from datetime import date
 from typing import Annotated
@@ -247,6 +248,28 @@ def test_ready_made_langchain_tools_and_structured_output_in_an_async_agent(shop
     shop.errors["refund"] = TimeoutError()
     assert [asyncio.run(work()).refunded for _ in range(2)] == [True, True]
     assert (shop.effects, shop.provider.replies(), "Outcome unknown" in shop.told()) == (ONCE[1:], [0, 1, 2], True)
+
+
+def test_a_block_compares_a_read_by_its_content(shop):
+    @tool(response_format="content_and_artifact")
+    def lookup(customer: str):
+        """Find a customer."""
+        return city, {"request": uuid.uuid4().hex}
+
+    def requests_after_reading():
+        with httpx2.Client() as http, journaled("r", reread=True):
+            model = ChatOpenAI(model="gpt-5", http_client=http)
+            state = create_agent(model, journaled_tools([lookup], read_only=["lookup"])).invoke({"messages": "Ada?"})
+        artifacts.append(state["messages"][-2].artifact)
+        return len(shop.provider.asked)
+
+    artifacts = []
+    shop.provider.say(calls(("lookup", {"customer": "ada"})), Answer(FINAL))
+    city = "London"
+    assert [requests_after_reading(), requests_after_reading()] == [2, 2]
+    assert artifacts[0] == artifacts[1]
+    city = "Paris"
+    assert requests_after_reading() == 3
 
 
 def test_a_client_on_the_older_httpx_is_journaled(shop):
