@@ -72,9 +72,18 @@ class WithRole(Generic[P, T_co]):
         digest = codec.digest([self.role.name, digest_of(parts)])
         return replace(self, role=self.role.model_copy(update={"request": digest}))
 
+    def earlier_requests(self, parts: Sequence[RequestPart]) -> list[Role]:
+        """Return the roles of the requests whose replies are in the history of this one."""
+        replies = (index for index, part in enumerate(parts[:-1]) if _is_reply(part))
+        return [self.with_request(parts[:index]).role for index in replies]
+
     def ended(self, value: object, error: BaseException | None, ms: float) -> Role:
         fields: Mapping[str, object] = self.read(value) if error is None else {}
         return self.role.model_copy(update={"ms": ms, **fields})
+
+
+def _is_reply(part: RequestPart) -> bool:
+    return isinstance(part.value, dict) and part.value.get("role") == "assistant"
 
 
 def step_span(

@@ -6,6 +6,7 @@ import sys
 import threading
 from pathlib import Path
 
+import openai
 import pydantic_ai
 import pytest
 from pydantic import BaseModel, field_validator
@@ -37,6 +38,7 @@ from agentbook.durable.runs import inputs
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.streams import INPUTS, JOURNAL, PAYLOADS, RUNS
 from agentbook.reuse.check import ExchangeCheck
+from agentbook.views.tries import hint
 
 data: dict[str, object] = {}
 may_answer = threading.Event()
@@ -422,6 +424,27 @@ def test_the_answer_of_a_fallback_model_is_no_difference(book):
 
     assert start(book, clerk).id == "ask"
     assert log == []
+
+
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_a_request_with_the_conversation_twice_is_blamed_on_what_has_kept_it(book, provider, is_kept):
+    messages = []
+
+    def clerk(message):
+        messages.append({"role": "user", "content": message})
+        with openai.OpenAI() as client:
+            reply = client.chat.completions.create(model="m", messages=messages).choices[0].message.content
+        if is_kept:
+            messages.append({"role": "assistant", "content": reply})
+        return reply
+
+    provider.say(Answer("Done."), Answer("Done again."))
+    answer(book, FunctionAgent(clerk))
+    run = start(book, FunctionAgent(clerk))
+    run.wait(DEADLINE)
+
+    advice = " ".join(hint(book.core.snapshot_of(run.id).as_try.changes))
+    assert ("checkpointer" in advice, "clock" in advice) == (is_kept, not is_kept)
 
 
 @pytest.mark.filterwarnings("ignore:No model request")
