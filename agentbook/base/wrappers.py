@@ -1,7 +1,8 @@
-"""Wraps a Pydantic AI agent on demand, so that the core can run it without importing that library or its adapter."""
+"""Wraps a Pydantic AI agent on demand, and says how to wrap any other. The core imports no library or adapter."""
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
 from contextvars import ContextVar, copy_context
 from functools import cache
@@ -14,6 +15,7 @@ from agentbook.base.optional_libraries import loaded_class
 T = TypeVar("T")
 
 _WRAPPER = "agentbook.adapters.pydantic_ai.agent:wrapper_of"
+_CODE_TO_PASTE = "agentbook.adapters.any_library.agent_wrappers:wrapper_for"
 
 reducers: list[Callable[[Any], Any]] = []
 """`pickle.Pickler.reducer_override` hooks, which let `crashlab` send other libraries' agents to a child process."""
@@ -69,3 +71,26 @@ def refuse_override(action: str) -> None:
             "real model and tools. Create an agent with the replacements, and start it outside the block. Or call the "
             "agent yourself, which keeps the override: agent.run_sync(…, capabilities=[Durable(ID)])."
         )
+
+
+def not_an_agent(value: object, variable: str | None = None, *, otherwise: str = "") -> str:
+    """Say what a value is that was given as an agent, and what to do. Its `repr` is not shown, as it may hold a key.
+
+    Args:
+        variable: the name under which the user has given it, if that is known.
+        otherwise: the caller's advice for a value that is no known library's agent.
+    """
+    kind = type(value)
+    package = kind.__module__.partition(".")[0]
+    origin = "" if package in ("builtins", "__main__") else f" (from {package})"
+    subject = "The value" if variable is None else f"`{variable}`"
+    problem = f"{subject} has the type {kind.__name__}{origin}, which agentbook cannot run as an agent."
+    code = resolve_name(_CODE_TO_PASTE)(value, variable)
+    if code is not None:
+        return f"{problem} {code}"
+    if inspect.isfunction(value):
+        function = variable or value.__name__
+        advice = f"If it calls a model or an agent of another library, use FunctionAgent({function})."
+    else:
+        advice = "If it is an agent of another library, call it in a function, and use FunctionAgent(function)."
+    return f"{problem} {advice} {otherwise}".rstrip()

@@ -21,6 +21,7 @@ from agentbook.agents.authoring.runnables import declared_in
 from agentbook.base.errors import AgentbookError, ConfigError, RunNotFound
 from agentbook.base.ids import check_any_run_id, first_try, try_number
 from agentbook.base.notices import echo
+from agentbook.base.wrappers import not_an_agent, wrap_foreign
 from agentbook.book import Run
 from agentbook.book.runtime.notebook_origin import own_name
 from agentbook.notebook.cell_requests import (
@@ -151,4 +152,9 @@ class AgentbookMagics(Magics):
         if text in agents:
             return agents[text]
         known = ", ".join(sorted(agents)) or "none; run the cell that defines one"
-        raise UsageError(f"Agent {text!r} not found in this notebook. Available agents: {known}")
+        if text not in self.user_namespace:
+            raise UsageError(f"Agent {text!r} not found in this notebook. Available agents: {known}")
+        if named is not None:
+            raise UsageError(f"`{text}` is a workflow or a handler, not an agent. Start it with book.start({text}).")
+        value = wrap_foreign(self.user_namespace[text])  # raises if a Pydantic AI agent lacks an extra
+        raise UsageError(not_an_agent(value, text, otherwise=f"Available agents: {known}"))

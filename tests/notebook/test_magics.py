@@ -93,6 +93,8 @@ def test_the_text_of_a_cell_is_the_message_as_it_is(kernel, body, wait):
         ("%%turn greeter", "the cell body is empty"),
         ("%%turn greeter --wait\n  \n", "Write the message to greeter below the first line"),
         ("%%turn nobody\nhi", "'nobody' not found in this notebook. Available agents: greeter, holder"),
+        ("%%turn book\nhi", "`book` has the type Book (from agentbook), which agentbook cannot run as an agent."),
+        ("%graph book", "`book` has the type Book"),
         ("%%turn greeter --run done\nhi", "not of `greeter`. Omit `--run done`"),
         ("%%turn greeter --run 'cost $5, {book}'\nhi", "cost $5, {book}"),
         ("%steer done", "Usage: %steer [RUN] TEXT"),

@@ -40,12 +40,12 @@ class Opening:
             return f"add this to your call of {class_name}:\n    {option}"
         imports, callee = _public(class_name)
         call = f"{callee}({', '.join([*arguments, option])})"
-        variable = _variable_of(self.made)
+        variable = variable_of(self.made)
         if self.keyword:
             call = f"{self.keyword} {call}:"
         elif variable:
             call = f"{variable} = {call}"
-        return "write:" + _indented([*imports, call])
+        return "write:" + indented([*imports, call])
 
     def _arguments(self) -> list[str] | None:
         given = {f"{name}=": value for name, value in self.options.items()}
@@ -77,7 +77,7 @@ def wrapping(names: Collection[str]) -> str:
 
     advice = []
     if lines:
-        advice.append("Wrap them before you give them to the agent:" + _indented([*imports, *lines]))
+        advice.append("Wrap them before you give them to the agent:" + indented([*imports, *lines]))
     if left:
         advice.append(f"If your code gives {left} to the agent, pass them through journaled_tools there.")
     if "read_file" in left and "deepagents" in sys.modules:
@@ -93,7 +93,7 @@ def _wrapping_file_tools() -> str:
         f"files.tools = {callee}(files.tools, read_only=['ls', 'read_file', 'glob', 'grep'])",
     ]
     return (
-        f"The file and shell tools of deepagents belong to a middleware. Wrap them there:{_indented(imports + lines)}\n"
+        f"The file and shell tools of deepagents belong to a middleware. Wrap them there:{indented(imports + lines)}\n"
         "Pass middleware=[files] to create_deep_agent and to each of your subagents. Move any permissions= from "
         "create_deep_agent to FilesystemMiddleware."
     )
@@ -113,7 +113,8 @@ def about_rejected(messages: Sequence[Mapping[str, Any]], journaled: Collection[
     )
 
 
-def _indented(lines: list[str]) -> str:
+def indented(lines: list[str]) -> str:
+    """Return code for the end of a sentence, with each line indented."""
     return "".join(f"\n    {line}" for line in lines)
 
 
@@ -123,7 +124,8 @@ def _variables() -> dict[str, Any]:
     return {name: value for name, value in variables.items() if not name.startswith("_")}
 
 
-def _variable_of(value: object) -> str | None:
+def variable_of(value: object) -> str | None:
+    """Return a variable of the notebook or script that holds this very object."""
     return next((name for name, other in _variables().items() if other is value), None)
 
 
@@ -131,16 +133,16 @@ def _source_of(value: object) -> str | None:
     if isinstance(value, str | int | float | None):
         return repr(value)
     if inspect.isfunction(value) and value.__name__.isidentifier():
-        return _variable_of(value) or value.__name__
-    return _variable_of(value)
+        return variable_of(value) or value.__name__
+    return variable_of(value)
 
 
 def _public(name: str) -> tuple[list[str], str]:
     """Return the import that the user needs for one of agentbook's names, if any, and how to write the name."""
-    variable = _variable_of(getattr(agentbook, name))
+    variable = variable_of(getattr(agentbook, name))
     if variable:
         return [], variable
-    package = _variable_of(agentbook)
+    package = variable_of(agentbook)
     if package:
         return [], f"{package}.{name}"
     return [f"from agentbook import {name}"], name

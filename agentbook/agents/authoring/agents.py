@@ -19,7 +19,7 @@ from agentbook.base.codec.annotations import output_type_error
 from agentbook.base.errors import ConfigError, InvalidOutput, UsageError
 from agentbook.base.ids import check_name
 from agentbook.base.state.values import Pickler, StoredValue
-from agentbook.base.wrappers import ForeignAgent, wrap_foreign
+from agentbook.base.wrappers import ForeignAgent, not_an_agent, wrap_foreign
 from agentbook.durable.calls.call_policy import CallPolicy, Reconcile, refusing_other_options
 from agentbook.durable.calls.code_fingerprints import Declared
 from agentbook.durable.calls.tool_call_types import function_name
@@ -524,7 +524,7 @@ def sub_agent(name: str, description: str, agent: BaseAgent | ForeignAgent) -> S
     """
     agent = wrap_foreign(agent)
     if not isinstance(agent, BaseAgent):  # pyright: ignore[reportUnnecessaryIsInstance] - user code
-        raise ConfigError(f"sub_agent({name!r}, …): the last argument must be an Agent, not {agent!r:.100}.")
+        raise ConfigError(f"sub_agent({name!r}, …): the last argument must be an Agent. {not_an_agent(agent)}")
     return SubAgent(name, description, agent)
 
 

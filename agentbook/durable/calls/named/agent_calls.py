@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 from agentbook.base import codec
 from agentbook.base.errors import ConfigError, HaltSignal, Paused, ResumeHalt
-from agentbook.base.wrappers import refuse_override, wrap_foreign
+from agentbook.base.wrappers import not_an_agent, refuse_override, wrap_foreign
 from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.named.step_functions import StepCall, step_call
 from agentbook.durable.calls.named.step_tasks import StepOutcome
@@ -27,7 +27,7 @@ def agent_call(name: str, agent: object, message: object, *, repeat: bool = Fals
     refuse_override("call run.agent")
     agent = wrap_foreign(agent)
     if not isinstance(agent, AgentLike):
-        raise ConfigError(f"run.agent expected an Agent, got {agent!r:.80}. {_advice_for(agent)}")
+        raise ConfigError(f"run.agent expected an Agent. {not_an_agent(agent, otherwise=_advice_for(agent))}")
     if agent.uses_state:
         raise ConfigError(
             f"run.agent cannot run {agent.name}, whose tools use the run's variables and files: a workflow has none. "
@@ -38,8 +38,8 @@ def agent_call(name: str, agent: object, message: object, *, repeat: bool = Fals
     return call._replace(agent=agent, returns=agent.returns, made_by=provenance_of(agent))
 
 
-def _advice_for(not_an_agent: object) -> str:
-    if not callable(not_an_agent):
+def _advice_for(value: object) -> str:
+    if not callable(value):
         return 'Pass a name, an agent and its input: await run.agent("review", reviewer, text)'
     return (
         "Call a workflow directly, which adds its steps to this run: `await flow(run, input)`. Or give it a run of its "
