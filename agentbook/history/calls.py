@@ -246,6 +246,7 @@ class Call:
         elapsed: True once the run has continued past a sleep's deadline, or has ended. Most sleeps record no end.
         is_withdrawn: True for a message that was withdrawn during a halt, and for the discarded replies to it.
         is_exported: True if the call is shown in an export, whose reader does not have the run's other tries.
+        first_try: for another library's request that is sent again after an error, the one that has failed first.
         within: the call of the same run that encloses this one: a tool, or the prompt of an agent in a workflow.
         parent: the call that started this call's run, if that run is a sub-agent.
         children: the calls of the sub-agent that this call started.
@@ -274,6 +275,7 @@ class Call:
     elapsed: bool = False
     is_withdrawn: bool = False
     is_exported: bool = False
+    first_try: Call | None = None
     within: Call | None = None
     parent: Call | None = None
     children: list[Call] = field(default_factory=list["Call"])

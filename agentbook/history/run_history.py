@@ -7,7 +7,7 @@ role (internals/journal.md, Roles). This module hides that difference from all o
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from heapq import heappop, heappush
 from itertools import chain
 from operator import attrgetter
@@ -192,6 +192,8 @@ class History:
         # A client library's retry is a call of its own, with an equal request.
         role = record.role if isinstance(record, StepValue | StepError) else None
         request = (role and role.request) or event.call
+        if event.call is not None and role is not None:
+            event.call.first_try = _first_try(event.call, self._failed_requests.get(request, ()))
         if event.kind == "returned":
             self._set_retry(self._failed_requests.pop(request, []), "succeeded")
             return
@@ -594,6 +596,15 @@ def outcome_in(record: Record) -> _Outcome:
             return "returned", None, None
         case _:
             return "other", None, None
+
+
+def _first_try(request: Call, failures: Sequence[Event]) -> Call | None:
+    """Return the first of the equal requests that have failed in the same turn. Their steps differ in their number."""
+    turn = request.key.rpartition("·")[0]
+    if not turn:
+        return None
+    failed = (failure.call for failure in failures if failure.call and failure.call is not request)
+    return next((call for call in failed if turn in (call.key, call.key.rpartition("·")[0])), None)
 
 
 def _read_rejection(event: Event) -> None:

@@ -314,7 +314,7 @@ def _stops_before(point: Call, records: Sequence[Stopped], usable: Sequence[Call
 
 def place_of_call(call: Call) -> str:
     """Return the place at which another run makes a recorded call. That run needs none of the retries."""
-    key, _ = identity_of(call)
+    key, _ = identity_of(call.first_try or call)
     if role_of(call) is not None:
         key = retried_turns.without_retries(key)
     return place_of(call.run, call.kind, key)

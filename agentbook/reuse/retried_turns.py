@@ -44,7 +44,7 @@ def attempts_of(call: Call) -> dict[TurnId, int]:
 
 
 def discarded(calls: Sequence[Call], keeping: Sequence[Call] = ()) -> set[Call]:
-    """Return the calls that do not belong to the last attempt of a turn.
+    """Return the calls that do not belong to the last attempt of a turn, and all but the last try of a request.
 
     Args:
         keeping: calls whose attempts count instead of the last ones, such as the point of a fork.
@@ -53,8 +53,12 @@ def discarded(calls: Sequence[Call], keeping: Sequence[Call] = ()) -> set[Call]:
     requests_and_tools = [call for call in calls if call.kind in ("model", "tool")]
     for call in (*requests_and_tools, *keeping):
         counting |= attempts_of(call)
+    by_end = sorted(requests_and_tools, key=lambda call: call.events[-1].seq)  # a resume starts with the first try
+    last_tries = {call.first_try or call: call for call in (*by_end, *keeping)}
 
     def is_discarded(call: Call) -> bool:
+        if last_tries.get(call.first_try or call, call) is not call:
+            return True
         return any(attempt != counting.get(turn, attempt) for turn, attempt in attempts_of(call).items())
 
     return set(filter(is_discarded, calls))

@@ -64,7 +64,7 @@ def test_an_input_that_comes_after_the_recorded_answer_is_not_done_unseen(reader
     member("worker")
     assert run.wait() == "told ['go', 'after the answer']"
     wait_until(lambda: [each.state for each in run.inputs()] == ["done"])
-    assert run.inputs()[0].iteration == 0
+    assert run.inputs()[0].iteration == 1
     assert sum(record.kind == "model" for record in run.journal()) == 2
     assert run.check()
 

@@ -23,6 +23,7 @@ NOT_OF_OUR_CLASSES = {
     "sys": {"_getframe"},
     "threading": {"_register_atexit"},
     "aiohttp": {"_headers", "_middlewares", "_raw_headers"},
+    "pydantic_ai": {"_utils"},
     "requests": {"_content_consumed"},
     "the wrapper of a library's tool": {"_journaled"},
 }

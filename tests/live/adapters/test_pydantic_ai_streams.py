@@ -8,7 +8,7 @@ from pydantic_ai.native_tools import MCPServerTool
 from support.deadlines import DEADLINE
 from support.providers.script import Answer, Call, Cut, Refusal
 
-from agentbook import PydanticAgent, RunHalted
+from agentbook import AgentbookWarning, PydanticAgent, RunHalted
 
 pytestmark = pytest.mark.anyio
 
@@ -64,6 +64,31 @@ def test_a_replay_passes_a_broken_stream_and_later_requests_are_streamed(new_boo
     assert [bool(asked.body.get("stream")) for asked in provider.asked] == [True, False, True]
 
 
+@pytest.fixture
+def retried(book, provider):
+    """A run in which both requests have broken off once. Its model then rewords its replies."""
+    looking = Answer("I will look.", (Call("look", {}),))
+    provider.say(Cut(looking, 3), looking, Cut(ANSWER, 3), ANSWER)
+    look = Tool(lambda: "found", name="look", metadata={"agentbook": {"read_only": True}})
+    run = book.start(Agent("openai-chat:local", name="desk", tools=[look]), "go")
+    run.wait()
+    provider.say(Answer("Let me see.", looking.calls), Cut(ANSWER, 3), Answer("Another answer."))
+    return run
+
+
+@pytest.mark.parametrize("at", ["1.1", "2.0", "2.0·2"])
+def test_a_fork_copies_the_requests_before_its_point_that_were_sent_twice(retried, provider, at):
+    change = {"value": "lost"} if at == "1.1" else {}
+    assert retried.fork(at=at, **change).wait() == "Another answer."
+    assert provider.replies() == [1, 1]
+
+
+@pytest.mark.parametrize("at", ["2.0", "2.0·2"])
+def test_a_fork_edits_the_reply_to_a_request_that_was_sent_twice(retried, provider, at):
+    assert retried.fork(at=at, value="Edited.").wait() == "Edited."
+    assert provider.asked == []
+
+
 @pytest.mark.parametrize(("status", "sent"), [(400, ["stream", "whole"]), (401, ["stream"]), (529, ["stream"])])
 def test_a_stream_that_does_not_open_is_replaced_only_if_the_provider_may_refuse_streams(book, status, sent):
     requests = []
@@ -83,6 +108,8 @@ def test_the_error_of_the_whole_request_halts_the_run_and_a_resume_streams_again
         run.wait()
     run.resume()
     assert run.wait() == ANSWER.text
+    with pytest.warns(AgentbookWarning, match="made no new call"):
+        assert run.fork().wait() == ANSWER.text
     assert [bool(asked.body.get("stream")) for asked in provider.asked] == [True, False, True]
 
 

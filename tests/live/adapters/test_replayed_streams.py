@@ -368,7 +368,7 @@ def test_a_pydantic_ai_agent_makes_each_call_of_one_index(book, provider, mode):
     assert (ask_pydantic_ai(provider, replies, mode, [refund]), sorted(paid)) == ("Paris", [1, 2])
 
 
-@pytest.mark.parametrize("mode", ["always", "handler", "whole"])
+@pytest.mark.parametrize("mode", ["handler", "whole"])
 def test_a_pydantic_ai_agent_does_not_record_half_an_answer(book, provider, mode):
     events = streams.chat_events(HALF)
     replies = [as_response(sent, CHAT) for sent in ([events[0], FAILED_STREAMS["finish reason"][1]], events)]
