@@ -13,7 +13,7 @@ from support.deadlines import DEADLINE
 from support.library_loops import Setup, openai_loop
 from support.library_shop import calls
 from support.processes import wait_until
-from support.providers.script import Answer
+from support.providers.script import Answer, Call
 from support.providers.server import ModelServer
 
 from agentbook import AgentbookWarning, ConfigError, FunctionAgent, journaled, journaled_tools, tool
@@ -96,6 +96,59 @@ def test_a_librarys_answer_to_invalid_arguments_does_not_stop_a_batch(book, serv
         return ask(server, declared, messages=[HELLO, reply, result]).content
 
     assert list(book.map(FunctionAgent(support), ["a"], name="mails")["output"]) == ["Done."]
+
+
+def mail_agent(server, schema, *, unwrapped_calls=()):
+    """Return a list of mails, and an agent that tells the model about bad arguments and may bypass its wrapper."""
+    mails = []
+
+    def post(to):
+        mails.append(to)
+        return "sent"
+
+    [wrapped] = journaled_tools([post])
+    declared = {"name": "post", "parameters": schema}
+
+    def support(_):
+        reply = ask(server, declared)
+        messages = [HELLO, reply]
+        for position, call in enumerate(reply.tool_calls):
+            function = post if position in unwrapped_calls else wrapped
+            try:
+                result = function(**json.loads(call.function.arguments))
+            except (TypeError, ValueError) as error:
+                result = str(error)
+            messages.append({"role": "tool", "tool_call_id": call.id, "content": result})
+        return ask(server, declared, messages=messages).content
+
+    return mails, FunctionAgent(support)
+
+
+@pytest.mark.parametrize("arguments", ['{"wrong": 1}', "{}", '{"to": ', '["ada"]'])
+def test_arguments_that_no_function_can_take_halt_no_fork_and_no_batch(book, server, arguments):
+    server.say(Answer(calls=(Call("post", {}),), raw_input=arguments), Answer("Done."))
+    mails, agent = mail_agent(server, {})
+    run = book.start(agent, "a")
+    assert run.wait() == "Done."
+    assert run.fork(at="2.0").wait() == "Done."
+    assert list(book.map(agent, ["a"], name="mails")["output"]) == ["Done."]
+    assert mails == []
+
+
+def test_a_call_that_the_wrapper_has_refused_hides_no_bypass_in_its_reply(book, server):
+    server.say(calls(("post", {"to": "ada"}), ("post", {"wrong": 1})), Answer("Done."))
+    mails, agent = mail_agent(server, {}, unwrapped_calls=[0])
+    with pytest.warns(AgentbookWarning, match="did not come from the journaled tool"):
+        book.start(agent, "a").wait()
+    assert mails == ["ada"]
+
+
+def test_a_batch_warns_of_a_bypass_with_arguments_that_a_library_would_convert(book, server):
+    server.say(calls(("post", {"to": "5"})), Answer("Done."))
+    mails, agent = mail_agent(server, {"properties": {"to": {"type": "integer"}}}, unwrapped_calls=[0])
+    with pytest.warns(AgentbookWarning, match="Unless the loop refused its arguments"):
+        book.map(agent, ["a"], name="mails")
+    assert mails == ["5"]
 
 
 @pytest.mark.parametrize(
