@@ -5,10 +5,14 @@ from __future__ import annotations
 import json
 from typing import Any, NamedTuple, cast
 
+from agentbook.base.errors import ModelError
 from agentbook.base.optional_libraries import loaded_class
 
 _CLIENTS = ("openai", "anthropic", "groq")
 """The clients that have an ``APIStatusError`` with `status_code` and `body`."""
+
+_REFUSING = (400, 413, 422)
+"""The statuses with which a provider objects to what a request contains."""
 
 
 class ProviderFailure(NamedTuple):
@@ -31,6 +35,23 @@ def provider_failure(error: BaseException) -> ProviderFailure | None:
     if isinstance(error, loaded_class("google.genai.errors", "APIError")):
         return _of_status(fields.code, fields.details)
     return None
+
+
+def is_refusal(error: BaseException) -> bool:
+    """Return True if an error may mean that a provider objects to the messages of a request."""
+    if isinstance(error, ModelError):
+        return not error.retriable and error.status in (None, *_REFUSING)  # a filtered reply has no error status
+    fields: Any = error
+    if isinstance(error, loaded_class("google.genai.errors", "APIError")):
+        return fields.code in _REFUSING
+    with_status = [loaded_class(client, "APIStatusError") for client in _CLIENTS]
+    if isinstance(error, (loaded_class("pydantic_ai.exceptions", "ModelHTTPError"), *with_status)):
+        return fields.status_code in _REFUSING
+    filtered = (
+        loaded_class("pydantic_ai.exceptions", "ContentFilterError"),
+        loaded_class("openai", "ContentFilterFinishReasonError"),
+    )
+    return isinstance(error, filtered)
 
 
 def _of_status(status: int, body: object, *advice: str | None) -> ProviderFailure | None:

@@ -54,7 +54,7 @@ _TRUNCATED = {
         "the token limit",
         'Raise the limit with ProviderModel(…, settings={"max_tokens": 16000}), or ask for less with run.steer("…")',
     ),
-    "content_filter": ("a content filter", 'Rephrase the request with run.steer("…"), or use another model'),
+    "content_filter": ("a content filter", "Avoid the text that the filter rejects, or use another model"),
 }
 """The cause and the advice for each finish reason of a truncated reply."""
 

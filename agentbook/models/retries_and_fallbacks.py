@@ -51,7 +51,7 @@ def exhausted_error(failed: Sequence[FailedRequest]) -> ModelError:
     message = last.error.message
     if len(failed) > 1:
         message += f" (the last of {len(failed)} requests)"
-    return ModelError(message, retriable=last.retriable, retry_after=last.retry_after)
+    return ModelError(message, retriable=last.retriable, retry_after=last.retry_after, status=last.status)
 
 
 def _should_retry(policy: RetryPolicy, attempts: int, failure: FailedRequest) -> bool:

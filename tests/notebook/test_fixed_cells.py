@@ -41,7 +41,7 @@ def test_run_halted_by_a_typo_resumes_after_the_fix(kernel, ledger, way):
     assert re.search(rf"Run {run} is halted: KeyError: 'oder'\s+raised at cell \[\d+], line 4, in receipt: ret", halted)
     assert f"book.get({run!r}).resume()" in halted
     assert "its script" not in halted
-    assert "rerun the cell with `Agent(…)`" in halted
+    assert "rerun the cell that creates the agent" in " ".join(halted.split())
 
     kernel.execute(CELL.format(key="order"))
     cell = kernel.execute(AGAIN[way].format(run=run))

@@ -29,6 +29,7 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.base.halt_messages import DETAIL, EXPIRED_DEADLINE, WithoutMessages, how_to_drop_messages
+from agentbook.base.provider_errors import is_refusal
 from agentbook.durable.calls.holds import halt_for_other_run
 from agentbook.durable.calls.replay.code_tasks import is_cancelled
 from agentbook.durable.journal.error_locations import is_raised_in_cell, place_in_user_code
@@ -39,6 +40,8 @@ from agentbook.models.api_keys import without_keys
 from agentbook.models.model import is_forced
 
 log = logging.getLogger(__name__)
+
+_FIRST_MESSAGE_REFUSED = "If the first message is the cause, edit its cell or start a new run. Otherwise fix the error."
 
 
 async def attempt(turn: Turn, handler: Callable[[Turn], Awaitable[None]]) -> None:
@@ -132,7 +135,7 @@ async def _end(turn: Turn, error: BaseException) -> None:
     if advice:
         await turn.halt(error, f"{cause}\n{advice}", info)
         return
-    problem = f"{cause}\n{_how_to_fix(turn, error, info)}"
+    problem = f"{cause}\n{await _how_to_fix(turn, error, info)}"
     cause = f"{problem}\nThen {how_to_restart(turn.root)}."
     without = await _without_messages(turn)
     if without:
@@ -147,13 +150,24 @@ def _explain_journal_error(turn: Turn, error: JournalError) -> str:
     return f"{cause}\nOnce that is fixed, {how_to_restart(turn.root)}."
 
 
-def _how_to_fix(turn: Turn, error: BaseException, info: ErrorInfo) -> str:
+async def _how_to_fix(turn: Turn, error: BaseException, info: ErrorInfo) -> str:
     if any(EXPIRED_DEADLINE in getattr(inner, "__notes__", ()) for inner in (*errors_in(error), error.__cause__)):
         return EXPIRED_DEADLINE
+    if any(map(is_refusal, errors_in(error))) and await _is_at_first_message(turn):
+        return _FIRST_MESSAGE_REFUSED
     # An agent keeps the functions that it was created with, so rerunning the fixed cell alone has no effect.
     is_agent_in_cell = turn.task.snapshot.what == "agent" and is_raised_in_cell(info)
-    again = " (also rerun the cell with `Agent(…)`)" if is_agent_in_cell else ""
+    again = " (also rerun the cell that creates the agent)" if is_agent_in_cell else ""
     return f"Fix the error{again}. Completed calls are not repeated."
+
+
+async def _is_at_first_message(turn: Turn) -> bool:
+    """Return True if an agent has not yet reacted to its first message, which cannot be withdrawn."""
+    if turn.task.snapshot.what != "agent" or turn.root.run != turn.run or turn.claim.id is None:
+        return False
+    journal = await turn.journal()
+    iteration = journal.writer.place.iteration
+    return iteration == 0 and not journal.writer.fold.has_reacted(iteration)
 
 
 async def _without_messages(turn: Turn) -> WithoutMessages | None:

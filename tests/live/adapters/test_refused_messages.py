@@ -30,6 +30,8 @@ class Provider:
             return Refusal(400, "The prompt is <b>too</b> long.")
         if self.read[-1] == "#bad":
             return Answer(finish="content_filter")
+        if "#locked" in self.read:
+            return Refusal(401, "The key is invalid.")
         return self.first_reply if len(self.server.asked) == 1 else Answer("Done.")
 
     @property
@@ -159,6 +161,14 @@ def test_a_typed_answer_stays_the_result_if_the_message_after_it_is_withdrawn(bo
     assert run.withdraw("refused")
     run.resume()
     assert run.wait() == 7
+
+
+@each_kind
+@pytest.mark.parametrize(("message", "is_refused"), [("#bad", True), ("#huge", True), ("#locked", False)])
+def test_a_halt_on_a_refused_first_message_says_to_edit_it(book, provider, kind, message, is_refused):
+    with pytest.raises(RunHalted) as halt:
+        book.start(agent_of(kind), message).wait()
+    assert ("edit its cell or start a new run" in str(halt.value)) == is_refused
 
 
 @pytest.mark.parametrize(
