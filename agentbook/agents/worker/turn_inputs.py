@@ -78,8 +78,12 @@ class TurnInputs:
         return [Placed.of(record) for record in self._placement.undelivered()]
 
     async def any_queued(self) -> bool:
-        """Return True if the next turn would start with an input."""
-        await _send_as_before(self._journal, self._place.iteration + 1)
+        """Return True if the next turn would start with an input, or did in an earlier run until that was withdrawn."""
+        following = self._place.iteration + 1
+        copies = self._journal.services.copies
+        if copies is not None and copies.is_empty_turn(following):
+            return True  # later messages are copied by their turns, so this run needs that turn too
+        await _send_as_before(self._journal, following)
         return bool(await queued(self._journal.writer.connection, self._place.run, self._place.step, MODES))
 
 

@@ -162,7 +162,7 @@ class _Comparer:
             return ()
         own = await self._exchanges(facts.run)
         previous = await self._exchanges(facts.previous)
-        replaced = counterpart(facts.start, own, previous)
+        replaced = await self._earlier_text(facts, previous) or counterpart(facts.start, own, previous)
         if replaced is None or facts.start not in own:
             return ()
         before = await self._texts(facts.previous, replaced)
@@ -172,6 +172,15 @@ class _Comparer:
             earlier = before.get(part, texts)
             changes += changes_between(_in_brief(earlier, texts), _in_brief(texts, earlier))
         return tuple(changes)
+
+    async def _earlier_text(self, facts: TryFacts, previous: Exchanges) -> str | None:
+        """Return the previous try's message of an edited cell. Its place differs if one before it was withdrawn."""
+        snapshot = await _stored(self._connection, facts.run)
+        as_try = snapshot and snapshot.as_try
+        if as_try is None or facts.start in previous:
+            return None
+        first_text = as_try.first_text(facts.start)
+        return next((message for message in previous if as_try.first_text(message) == first_text), None)
 
     async def _texts(self, run: str, message: str) -> dict[str | None, dict[str, str]]:
         """Return a message (under None), and the sections of the first request that each agent has sent for it."""

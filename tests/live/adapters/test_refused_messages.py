@@ -129,6 +129,17 @@ def test_a_filtered_message_can_be_withdrawn_and_no_fork_or_try_sends_it_again(b
 
 
 @each_kind
+def test_a_fork_reaches_the_messages_after_a_turn_whose_message_was_withdrawn(book, provider, kind):
+    run = halted_on(book, agent_of(kind), "#bad")
+    assert run.withdraw("refused")
+    run.resume()
+    run.wait()
+    run.follow_up("#other")
+    run.wait()
+    assert sent_to(unchanged_fork(run)) == ["#other"]
+
+
+@each_kind
 def test_a_message_that_was_queued_behind_an_answer_can_be_withdrawn(book, provider, kind):
     held = provider.first_reply = Held(Answer("First."), 1)
     run = book.start(agent_of(kind), "#hello")
