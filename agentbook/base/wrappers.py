@@ -88,6 +88,8 @@ def not_an_agent(value: object, variable: str | None = None, *, otherwise: str =
     code = resolve_name(_CODE_TO_PASTE)(value, variable)
     if code is not None:
         return f"{problem} {code}"
+    if package == "agentbook":  # such as a workflow or a tool
+        return f"{problem} {otherwise}".rstrip()
     if inspect.isfunction(value):
         function = variable or value.__name__
         advice = f"If it calls a model or an agent of another library, use FunctionAgent({function})."

@@ -19,7 +19,7 @@ class Barrier(SpanProcessor):
     name = None
 
     def on_start(self, span, parent_context=None):
-        if span.name == "start payer" and self.name:
+        if span.name.startswith("start payer") and self.name:
             (gates / f"{self.name}-{os.getpid()}").touch()
             wait_until(lambda: len(list(gates.glob(f"{self.name}-*"))) == 2)
 
@@ -27,7 +27,6 @@ barrier = Barrier()
 provider = TracerProvider()
 provider.add_span_processor(barrier)
 trace.set_tracer_provider(provider)
-payer = Agent("payer", model=ScriptedModel([asks("pay", "what"), "done"]), tools=[pay])
 """
 
 
@@ -50,8 +49,10 @@ def race(kernels, name, sources):
     """Execute the cell `name` in both kernels. Return the cells, and the calls that they have made."""
     ledger = Ledger(kernels[0].folder / "ledger")
     before = len(ledger.entries())
+    # With one agent, the loser of an earlier race would take that cell for a lost one, and ask before it pays.
+    payer = f"Agent('payer_{name}', model=ScriptedModel([asks('pay', 'what'), 'done']), tools=[pay])"
     for kernel in kernels:
-        kernel.execute(f"barrier.name = {name!r}")
+        assert not kernel.execute(f"barrier.name = {name!r}\npayer = {payer}").errors
     cells = [kernel.begin(source, cellId=name) for kernel, source in zip(kernels, sources, strict=True)]
     cells = [cell.wait() for cell in cells]
     return cells, [(entry.name, entry.key) for entry in ledger.entries()[before:]]

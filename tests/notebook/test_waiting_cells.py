@@ -107,11 +107,16 @@ def test_a_follow_up_that_waits_behind_a_question_shows_it(kernel, run):
     assert not kernel.execute(f"%%turn asker --run {run}\nRefund.").errors
     assert not kernel.execute(f"assert book.get({run!r}).pending(DEADLINE)").errors
     cell = kernel.begin(f"%followup {run} --wait Thanks.", allow_stdin=False)
-    kernel.until(lambda: cell.cards and kernel.told(cell.cards[0]))
-    snapshot = kernel.until(lambda: [told for told in kernel.told(cell.cards[0]) if told["type"] == "snapshot"])[0]
+    kernel.until(lambda: cell.cards)
+
+    def asks():
+        """The follow-up wakes the run, so the first snapshot may come before the run waits again."""
+        parts = (told.get("chat", told) for told in kernel.told(cell.cards[0]))
+        return [ask["kind"] for part in parts for ask in part.get("asks", ())]
+
+    assert kernel.until(asks)[0] == "approval"
     kernel.interrupt()
     cell.wait()
-    assert [ask["kind"] for ask in snapshot["chat"]["asks"]] == ["approval"]
 
 
 def test_a_failed_wait_is_saved_with_its_reason(kernel, run):

@@ -150,9 +150,11 @@ async def test_live_events_wait_for_all_past_events(book):
 async def test_late_tokens_of_a_fenced_holder_are_dropped(book):
     gates = [Gate(), Gate()]
     calls = iter(range(2))
+    listening = Gate()
 
     async def model(request):
         number = next(calls)
+        await listening.pass_through()  # a token is lost if nobody has subscribed yet
         yield f"holder {number} "
         await gates[number].pass_through()
 
@@ -167,6 +169,7 @@ async def test_late_tokens_of_a_fenced_holder_are_dropped(book):
     told = []
     async for event in run.stream():
         told.append(event)
+        listening.opened.set()
         if event.kind == "token" and event.text == "holder 0 ":
             book.attach("taken", force=True)
         if event.kind == "token" and event.text == "holder 1 ":

@@ -118,6 +118,8 @@ def stored(run):
     return b"".join(record.encode() for record in run.journal()).decode()
 
 
+# Pydantic AI expects every durable engine to store this header. The test checks that agentbook does not.
+@pytest.mark.filterwarnings("ignore:The 'Authorization' header")
 @pytest.mark.parametrize("make", [ours, theirs])
 def test_requests_equal_what_the_server_received(book, provider, tmp_path, make):
     for seed in range(times(50)):

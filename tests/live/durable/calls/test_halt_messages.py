@@ -359,7 +359,7 @@ def test_run_agent_says_how_to_use_a_workflow(book):
         other = await book.astart(refund, 42, run_id="refund-42")
         return await other
 
-    with pytest.raises(RunHalted, match=r"got workflow\(refund\)(?s:.*)await flow\(run, input\)(?s:.*)book\.astart"):
+    with pytest.raises(RunHalted, match=r"type WorkflowFunction(?s:.*)await flow\(run, input\)(?s:.*)book\.astart"):
         book.start(ticket, "as an agent").wait()
     assert [book.start(ticket, how).wait() for how in ("directly", "in its own run")] == ["42", "42"]
 

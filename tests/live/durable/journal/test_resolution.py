@@ -463,8 +463,16 @@ def reply_of(run):
     [
         ({"value": {"receipt": 7}}, {"output": {"receipt": 7}}, 1),
         ({"value": None}, {"output": None}, 1),
-        ({"error": "no funds"}, {"error": {"type": "Failed", "message": "no funds", "traceback": None}}, 1),
-        ({"error": ValueError("no")}, {"error": {"type": "ValueError", "message": "no", "traceback": None}}, 1),
+        (
+            {"error": "no funds"},
+            {"error": {"type": "Failed", "message": "no funds", "traceback": None, "body": None}},
+            1,
+        ),
+        (
+            {"error": ValueError("no")},
+            {"error": {"type": "ValueError", "message": "no", "traceback": None, "body": None}},
+            1,
+        ),
         ({"did_not_happen": True}, {"output": "charged"}, 2),
     ],
 )

@@ -1,4 +1,4 @@
-"""An input placed by one attempt is still read if the next attempt takes another path."""
+"""An input placed by one attempt is still read by the next attempt."""
 
 import asyncio
 import threading
@@ -10,7 +10,7 @@ from agentbook.base import failpoints
 from agentbook.durable.journal.records import InputPlaced
 
 
-def test_follow_up_placed_by_a_failed_attempt_is_read_when_the_next_attempt_diverges(book):
+def test_follow_up_placed_by_a_failed_attempt_is_read_once_by_the_next_attempt(book):
     began, go, told = threading.Event(), threading.Event(), []
 
     @tool(replay="safe")
@@ -43,5 +43,5 @@ def test_follow_up_placed_by_a_failed_attempt_is_read_when_the_next_attempt_dive
     finally:
         failpoints.set_hook(None)
     assert (len(failed), given.wait().state) == (1, "done")
-    assert told[2] == ["hi", "assistant", "tool", "and then?"], told
+    assert told[2] == ["hi", "assistant", "and then?", "assistant", "tool"], told
     assert sum(isinstance(record, InputPlaced) for record in run.journal()) == 1
