@@ -40,6 +40,9 @@ Events = AsyncIterator[ModelResponseStreamEvent]
 _STREAM_REFUSED = (400, 403, 404, 405, 406, 415, 422, 501)
 """HTTP statuses with which a provider may reject only streams."""
 
+_UNSUPPORTED = (UserError, NotImplementedError)
+"""The errors with which the library refuses a request before it sends it."""
+
 
 class BrokenStream(ModelError):
     """A stream that agentbook has added failed. The journal stores this name."""
@@ -77,8 +80,11 @@ class Tapped(WrapperModel):
         calls = CallSeparator()
         with Meter(model).listening() as meter:
             async with model.request_stream(*args, **kwargs) as stream:
-                async for _ in self._events(stream, calls, meter, None):
-                    pass
+                try:
+                    async for _ in self._events(stream, calls, meter, None):
+                        pass
+                except _UNSUPPORTED as error:  # this is no refusal, because the provider has started its work
+                    raise ModelError(f"Cannot read the stream: {error}") from error
         response = calls.separated(stream.get())
         if (response.text or response.tool_calls) and _reports_failure(response):
             check_failure(response, model.model_id)
@@ -202,7 +208,7 @@ def _is_refused(error: Exception) -> bool:
     """Return True if a stream has not opened, for a reason that may not apply to a whole request."""
     if isinstance(error, ModelHTTPError):
         return error.status_code in _STREAM_REFUSED
-    return isinstance(error, UserError | NotImplementedError)
+    return isinstance(error, _UNSUPPORTED)
 
 
 def _cause_of(error: Exception) -> str:

@@ -20,7 +20,7 @@ def failing_stream(error, requests):
 
     async def stream(messages, info):
         requests.append("stream")
-        if error.in_stream:
+        if getattr(error, "in_stream", True):
             yield "Good"
         raise error
 
@@ -118,11 +118,17 @@ async def drain(ctx, events):
         pass
 
 
-@pytest.mark.parametrize("options", [{}, {"event_stream_handler": drain}], ids=["added", "asked for"])
-@pytest.mark.parametrize("status", [400, 529])
-def test_an_error_inside_the_stream_of_an_unsafe_request_leaves_its_outcome_unknown(book, status, options):
+@pytest.mark.parametrize(
+    ("error", "options"),
+    [
+        (ModelHTTPError(400, "model", in_stream=True), {}),
+        (NotImplementedError("a new kind of item"), {}),
+        (ModelHTTPError(529, "model", in_stream=True), {"event_stream_handler": drain}),
+    ],
+)
+def test_an_error_inside_the_stream_of_an_unsafe_request_leaves_its_outcome_unknown(book, error, options):
     requests = []
-    model = failing_stream(ModelHTTPError(status, "model", in_stream=True), requests)
+    model = failing_stream(error, requests)
     agent = Agent(model, capabilities=[NativeTool(MCPServerTool(id="shop", url="https://shop.test"))])
     run = book.start(PydanticAgent(agent, **options), "go")
     with pytest.raises(RunHalted, match="may or may not have happened"):
