@@ -3,6 +3,9 @@
 A command's module is imported when the command is used, because most of them import the whole package.
 """
 
+# Typer 0.36 deprecates `help=`, but Colab's version lacks its replacement.
+# pyright: reportDeprecated=false
+
 from __future__ import annotations
 
 import io

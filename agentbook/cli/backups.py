@@ -1,5 +1,8 @@
 """The ``server backup`` and ``server restore`` commands. They do not open a book, whose engine would advance runs."""
 
+# Typer 0.36 deprecates `help=`, but Colab's version lacks its replacement.
+# pyright: reportDeprecated=false
+
 from __future__ import annotations
 
 import asyncio

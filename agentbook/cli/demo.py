@@ -1,5 +1,8 @@
 """The ``demo`` command: crash a process in the middle of a turn, and recover the run."""
 
+# Typer 0.36 deprecates `help=`, but Colab's version lacks its replacement.
+# pyright: reportDeprecated=false
+
 from __future__ import annotations
 
 import tempfile

@@ -1,5 +1,8 @@
 """Options, exit codes, printing and book access shared by the commands."""
 
+# Typer 0.36 deprecates `help=`, but Colab's version lacks its replacement.
+# pyright: reportDeprecated=false
+
 from __future__ import annotations
 
 import functools

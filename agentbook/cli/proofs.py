@@ -1,5 +1,8 @@
 """The ``proof`` commands. Only ``proof create`` needs a server."""
 
+# Typer 0.36 deprecates `help=`, but Colab's version lacks its replacement.
+# pyright: reportDeprecated=false
+
 from __future__ import annotations
 
 import json as json_module

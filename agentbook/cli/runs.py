@@ -1,5 +1,8 @@
 """The CLI commands for runs. They only parse and print; `book/commands/operations.py` does the work."""
 
+# Typer 0.36 deprecates `help=`, but Colab's version lacks its replacement.
+# pyright: reportDeprecated=false
+
 from __future__ import annotations
 
 from contextlib import nullcontext

@@ -1,5 +1,8 @@
 """The ``serve`` and ``token`` commands: the HTTP gateway and its access tokens."""
 
+# Typer 0.36 deprecates `help=`, but Colab's version lacks its replacement.
+# pyright: reportDeprecated=false
+
 from __future__ import annotations
 
 import math

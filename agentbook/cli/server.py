@@ -1,5 +1,8 @@
 """The ``server up``, ``server down``, ``server status``, ``doctor`` and ``lab`` commands."""
 
+# Typer 0.36 deprecates `help=`, but Colab's version lacks its replacement.
+# pyright: reportDeprecated=false
+
 from __future__ import annotations
 
 import asyncio

@@ -3,6 +3,9 @@
 A worker that cannot pull tasks gives up, unless the server is unavailable or results are still unrecorded.
 """
 
+# Typer 0.36 deprecates `help=`, but Colab's version lacks its replacement.
+# pyright: reportDeprecated=false
+
 from __future__ import annotations
 
 import os
