@@ -136,6 +136,13 @@ def test_an_error_inside_the_stream_of_an_unsafe_request_leaves_its_outcome_unkn
     assert requests == ["stream"]
 
 
+def test_half_a_text_leaves_the_outcome_of_an_unsafe_request_unknown(book):
+    half = ModelResponse([TextPart("I have ord")], provider_details={"finish_reason": "error"})
+    shop = NativeTool(MCPServerTool(id="shop", url="https://shop.test"))
+    with pytest.raises(RunHalted, match="may or may not have happened"):
+        book.start(Agent(FunctionModel(lambda *_: half), capabilities=[shop]), "go").wait()
+
+
 def test_half_a_text_does_not_become_the_answer(book, provider):
     provider.say(Answer("Take two tablets", finish="insufficient_system_resource"))
     with pytest.raises(RunHalted, match="insufficient_system_resource"):

@@ -154,7 +154,7 @@ async def test_late_tokens_of_a_fenced_holder_are_dropped(book):
 
     async def model(request):
         number = next(calls)
-        await listening.pass_through()  # a token is lost if nobody has subscribed yet
+        await listening.pass_through()  # tokens before the subscription are lost
         yield f"holder {number} "
         await gates[number].pass_through()
 

@@ -67,7 +67,9 @@ def plain_answer(server: RecordedServer, kind: Kind, recording: Recording) -> st
     server.play(recording)
     try:
         return kind.ask_plainly(recording)
-    except Exception as error:  # noqa: BLE001 - the summary lists it
+    except Exception as error:
+        if not server.requests:
+            raise  # a fault of this setup must not skip every case
         pytest.skip(f"the plain program fails too, with {type(error).__name__}")
 
 
@@ -110,7 +112,7 @@ def cases(chosen: list[Recording]) -> Iterator[object]:
             if kind == "own" and recording.uses_provider_features:
                 continue  # `Agent` never sends such a request
             known = (reason for of, pattern, reason in DIFFERENCES if of == kind and re.search(pattern, recording.body))
-            marks = [pytest.mark.xfail(reason=reason) for reason in known]
+            marks = [pytest.mark.xfail(reason=reason, raises=(AssertionError, agentbook.RunHalted)) for reason in known]
             yield pytest.param(recording, KINDS[kind], id=f"{kind}-{recording.name}", marks=marks)
 
 
@@ -142,11 +144,9 @@ def test_a_started_agent_does_what_the_plain_one_does(book, server, recording, k
 @pytest.mark.parametrize("recording", STREAMS, ids=lambda recording: recording.name)
 def test_a_stream_that_is_cut_at_a_random_byte_is_requested_again(book, server, recording, kind, politely):
     agent = KINDS[kind].build(recording)
+    plain_answer(server, KINDS[kind], recording)  # skips a stream that fails even if it is complete
     server.play(recording)
-    try:
-        complete = book.start(agent, QUESTION).wait()
-    except agentbook.RunHalted:
-        pytest.skip("the complete stream halts the run too")
+    complete = book.start(agent, QUESTION).wait()
 
     seed = f"{os.environ.get('SEED', 0)} {recording.name} {kind} {politely}"
     cut_at = random.Random(seed).randrange(len(recording.body.encode()))
