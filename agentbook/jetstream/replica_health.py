@@ -46,7 +46,7 @@ class ReplicaFault:
     @property
     def advice(self) -> str:
         return {
-            "no_leader": "start a majority of the servers, and check their logs and the routes between them",
+            "no_leader": "start every server that is down, and check their logs and the routes between them",
             "offline": "start or restart it before you stop another server. One more failure can stop every run",
             "lagging": "stop no other server until it has caught up. If this lasts, check its disk, network and log",
             "missing": "add a server with JetStream and free storage to the cluster",

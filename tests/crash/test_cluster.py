@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import shutil
 import threading
 import time
-from urllib.request import urlopen
 
 import pytest
 from soak.faults.races import race
@@ -27,8 +25,6 @@ from agentbook.jetstream.doctor import doctor
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     servers = Cluster(tmp_path_factory.mktemp("cluster"))
-    for server in servers.servers:
-        server.extra += '\nhttp: "127.0.0.1:-1"'
     try:
         yield servers.start()
     finally:
@@ -84,8 +80,7 @@ def test_a_turn_goes_on_though_the_server_that_leads_its_journal_is_killed(clust
 
 def local_state(server, stream):
     """Return a stream's state on one server, or nothing before the server has loaded the stream."""
-    with urlopen(f"{server.listening['monitoring'][0]}/jsz?streams=true") as response:
-        accounts = json.load(response).get("account_details", [])
+    accounts = server.monitor("jsz?streams=true").get("account_details", [])
     streams = [found for account in accounts for found in account.get("stream_detail", [])]
     return next((found["state"] for found in streams if found["name"] == stream), {})
 

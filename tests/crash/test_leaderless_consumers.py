@@ -13,7 +13,7 @@ from support.processes import wait_until
 import agentbook
 from agentbook import Settings, workflow
 from agentbook.agents.worker.worker import ensure_queue
-from agentbook.jetstream.client.streams import TASKS
+from agentbook.jetstream.client.streams import TASKS, Names, layout
 
 SETTINGS = Settings(replicas=3, append_deadline=NEVER, ack_wait=5)
 CONSUMERS = ("engine", "engine-timers", "engine-inputs", "hook-pager", "w-order", "w-late", "w-unused")
@@ -26,6 +26,13 @@ def cluster(tmp_path):
         yield servers.start()
     finally:
         servers.kill()
+
+
+def can_vote_for_every_stream(server):
+    """Creating a stream needs only two servers. If the third restarts with an empty log, its vote does not count."""
+    groups = server.monitor("raftz?acc=$G").get("$G", {}).values()
+    with_entries = [group for group in groups if group["pindex"] > 0]
+    return len(with_entries) == len(layout(Names(SETTINGS.namespace)))
 
 
 def ensure(book, kind):
@@ -55,6 +62,7 @@ def test_several_books_replace_every_kind_of_leaderless_consumer_and_lose_no_tas
 
     away, lost, survivor = cluster.servers
     agentbook.open(survivor.target.url, settings=SETTINGS, engine=False).close()
+    wait_until(lambda: all(map(can_vote_for_every_stream, cluster.servers)))
     away.stop()
     with ThreadPoolExecutor() as threads, ExitStack() as stack:
         books = [stack.enter_context(agentbook.open(survivor.target.url, settings=SETTINGS)) for _ in range(3)]

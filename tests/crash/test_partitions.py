@@ -30,12 +30,12 @@ def cluster(tmp_path):
 
 def leader_of(cluster) -> int:
     """Return the number of the server that leads the cluster."""
-    wait_until(lambda: cluster.monitor(0, "jsz")["meta_cluster"].get("leader"))
-    return int(cluster.monitor(0, "jsz")["meta_cluster"]["leader"][1:])
+    wait_until(lambda: cluster.servers[0].monitor("jsz")["meta_cluster"].get("leader"))
+    return int(cluster.servers[0].monitor("jsz")["meta_cluster"]["leader"][1:])
 
 
 def clients_of(cluster, number) -> set[int]:
-    return {client["cid"] for client in cluster.monitor(number, "connz")["connections"]}
+    return {client["cid"] for client in cluster.servers[number].monitor("connz")["connections"]}
 
 
 async def follow_until(connection, run, text):

@@ -61,6 +61,11 @@ class NatsServer:
             time.sleep(0.005)
         raise AssertionError(log.read_text())
 
+    def monitor(self, page: str) -> dict:
+        """Return a page of the server's monitoring endpoint, which a cluster's servers have."""
+        with urlopen(f"{self.listening['monitoring'][0]}/{page}") as response:
+            return json.load(response)
+
     def kill(self) -> None:
         if self._process is not None:
             self._process.kill()
@@ -80,7 +85,10 @@ class Cluster:
         self.servers = [
             NatsServer(
                 folder / f"n{number}",
-                f'server_name: n{number}\ncluster {{ name: c, host: "127.0.0.1", port: {port}, routes: [{routes}] }}',
+                f"""
+                server_name: n{number}
+                http: "127.0.0.1:-1"
+                cluster {{ name: c, host: "127.0.0.1", port: {port}, routes: [{routes}] }}""",
             )
             for number, port in enumerate(ports)
         ]
@@ -135,10 +143,6 @@ class LinkedCluster(Cluster):
 
     def url_without(self, number: int) -> str:
         return self.url(number).partition(",")[2]
-
-    def monitor(self, number: int, page: str) -> dict:
-        with urlopen(f"{self.servers[number].listening['monitoring'][0]}/{page}") as response:
-            return json.load(response)
 
     @contextmanager
     def isolated(self, number: int, *, silently: bool):
