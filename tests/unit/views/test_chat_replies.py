@@ -7,7 +7,7 @@ from base64 import b64decode, b64encode
 import pytest
 from bs4 import BeautifulSoup
 from pydantic_ai import BinaryImage
-from support.views_stories import Story
+from support.views_stories import Story, many_turns
 
 from agentbook import Image
 from agentbook.base import codec
@@ -99,6 +99,16 @@ def test_an_unfinished_reply_is_marked(payload, mark, text):
     for shown in (str(chat), render_html(chat), str(timeline_of(journal, FACTS))):
         assert mark in shown
     assert all(mark in entry.unfinished for entry in messages(journal))
+
+
+@pytest.mark.parametrize(("input_tokens", "shown"), [(12, True), (0, False)])
+def test_the_zeros_of_a_reply_without_usage_are_not_shown_as_its_tokens(input_tokens, shown):
+    usage = {"input_tokens": input_tokens, "output_tokens": 0}
+    journal = [
+        record.model_copy(update={"usage": usage}) if record.kind == "model" else record
+        for record in many_turns(1).records
+    ]
+    assert ("→ 0 tokens" in render_html(build(journal, FACTS))) == shown
 
 
 def test_a_refusal_is_shown_as_the_reply():
