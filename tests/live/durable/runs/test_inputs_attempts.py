@@ -5,7 +5,7 @@ import threading
 
 from support.deadlines import DEADLINE
 
-from agentbook import Agent, RetryPolicy, ToolCall, tool
+from agentbook import Agent, RetryPolicy, ToolCall, handler, tool
 from agentbook.base import failpoints
 from agentbook.durable.journal.records import InputPlaced
 
@@ -45,3 +45,23 @@ def test_follow_up_placed_by_a_failed_attempt_is_read_once_by_the_next_attempt(b
     assert (len(failed), given.wait().state) == (1, "done")
     assert told[2] == ["hi", "assistant", "and then?", "assistant", "tool"], told
     assert sum(isinstance(record, InputPlaced) for record in run.journal()) == 1
+
+
+def test_an_attempt_that_places_nothing_gets_what_the_failed_attempt_has_placed(book):
+    sent, attempts = threading.Event(), []
+
+    @handler("forgets", retry=RetryPolicy(max_attempts=2, delay=0.0))
+    async def forgets(ctx):
+        await ctx.journal()
+        attempts.append(ctx)
+        if len(attempts) == 1:
+            await asyncio.to_thread(sent.wait, DEADLINE)
+            await ctx.place_inputs("steer")
+            raise RuntimeError("the attempt fails once it has placed the steer")
+        left = [*await ctx.left_inputs(), *await ctx.left_inputs()]
+        await ctx.complete([each.content for each in left])
+
+    run = book.start(forgets)
+    run.steer("only half")
+    sent.set()
+    assert run.wait() == ["only half"]
