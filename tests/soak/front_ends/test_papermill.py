@@ -14,7 +14,7 @@ from support.refund_example import ANSWER, FULL_REFUND, GRAPH, SETUP, TURN, paym
 
 SETUP_FOR_ORDER = edited(SETUP, '"order": 42', '"order": order')
 TURN_FOR_ORDER = edited(TURN, "42", "{order}")
-[_, GUIDE_TURN] = [block.code for block in blocks("docs/how-to/front-ends.md", "ipython", section="papermill")]
+[_, GUIDE_TURN, *_] = [block.code for block in blocks("docs/how-to/front-ends.md", "ipython", section="papermill")]
 NAMED_TURN = edited(GUIDE_TURN, "support", "billing")
 
 
