@@ -61,7 +61,7 @@ def test_the_chat_shows_the_error_of_a_failed_loop_only_in_its_halt(book):
     run = book.start(billing(*[[ToolCallPart("refund", {"cents": "lots"})]] * 4), "Refund.")
     with pytest.raises(RunHalted):
         run.wait()
-    assert str(run.chat).count("ToolRetriesExceeded: ") == 1
+    assert str(run.chat).count("exceeded max retries") == 1
 
 
 def test_a_call_beside_the_final_answer_that_has_not_run_has_a_row(book):
