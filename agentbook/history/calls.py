@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Literal, NamedTuple
 
@@ -56,6 +56,7 @@ Origin = Literal[
     "from the journal",
     "ran again",
     "interrupted",
+    "waited",
     "outcome unknown",
     "stopped",
     "from the original",
@@ -107,7 +108,9 @@ class Event:
         usage: what the record adds to its run's totals, by the rule of `paid_usage`.
         replay: how a start declares its call.
         resolution: the record, if an operator or a reconciler stated this outcome.
-        start: the event that started this execution of the call, if one is recorded.
+        execution: the execution of its call that it belongs to.
+        start: the call's intent, if one is recorded. A safe tool that runs again keeps its first.
+        implied: the starts of those executions that have no intent, and of which this record is the first sign.
         reuses: the result from an earlier attempt that this event repeats.
         hidden: True for bookkeeping that views omit, such as an adapter's internal steps.
         state_changes: how the record has changed the run's state. A claim sets the initial values, or rolls back.
@@ -126,7 +129,9 @@ class Event:
     usage: Usage | None = None
     replay: Replay | None = None
     resolution: Resolution | None = None
+    execution: Execution | None = field(default=None, repr=False)
     start: Event | None = field(default=None, repr=False)
+    implied: tuple[Event, ...] = field(default=(), repr=False)
     reuses: Event | None = field(default=None, repr=False)
     hidden: bool = False
     state_changes: tuple[StateChange, ...] = ()
@@ -219,11 +224,46 @@ class Event:
 
 
 @dataclass(slots=True, eq=False, repr=False)
+class Execution:
+    """One execution of a call of which the journal has a record. Every view has one row or node for it.
+
+    Attributes:
+        number: counted from 1.
+        source: as `Call.source`, which describes the latest execution.
+        events: its records. The first may be one of `Event.implied`.
+
+    Example:
+        >>> [execution.as_call().status for execution in run.calls()["charge"].executions]
+        ['failed', 'completed']
+    """
+
+    call: Call
+    number: int
+    source: str | None
+    events: list[Event]
+
+    def __repr__(self) -> str:
+        return f"<Execution {self.number} of {self.call.position}, {self.as_call().status}>"
+
+    @property
+    def is_latest(self) -> bool:
+        """True unless the call was executed again afterwards."""
+        return self.call.executions[-1] is self
+
+    def as_call(self) -> Call:
+        """Return the call with only this execution, whose `status`, `error`, `output`, `ms` and `origins` it has."""
+        call = self.call
+        if len(call.executions) == 1:
+            return call
+        return replace(call, source=self.source, events=self.events, executions=[self])
+
+
+@dataclass(slots=True, eq=False, repr=False)
 class Call:
     """A model request, tool call, step, question, sleep or input of a run. `Run.calls` lists them.
 
-    A call that is executed again after a crash or an error remains one call. A new attempt of a turn makes new model
-    and tool calls.
+    A call that is executed again after a crash or an error remains one call, which has several `executions`. A new
+    attempt of a turn makes new model and tool calls.
 
     Attributes:
         kind: ``model``, ``tool``, ``step``, ``question``, ``sleep`` or ``input``.
@@ -251,6 +291,7 @@ class Call:
         parent: the call that started this call's run, if that run is a sub-agent.
         children: the calls of the sub-agent that this call started.
         events: the call's records, in order.
+        executions: those of which there is a record, in order. A replay is none.
 
     Example:
         >>> refund = run.calls().find("refund")
@@ -280,6 +321,7 @@ class Call:
     parent: Call | None = None
     children: list[Call] = field(default_factory=list["Call"])
     events: list[Event] = field(default_factory=list[Event])
+    executions: list[Execution] = field(default_factory=list[Execution])
     _requests: RequestLog = field(default_factory=RequestLog)
     _origins_of: Callable[[Call], dict[int, Origin]] | None = None
     _worked_ms: Callable[[Event, Event], float] | None = None
@@ -311,6 +353,11 @@ class Call:
         if not origins:
             return "ran"
         return next(reversed(origins.values()))
+
+    def execution_at(self, seq: int) -> Execution:
+        """Return the latest execution that had started by a sequence, or else the first."""
+        started = (execution for execution in reversed(self.executions) if execution.events[0].seq <= seq)
+        return next(started, self.executions[0])
 
     @property
     def is_named(self) -> bool:

@@ -26,7 +26,7 @@ from operator import attrgetter
 
 from agentbook.durable.journal.approval_requests import is_restart
 from agentbook.durable.journal.records import Claim, Resolution, StepError, StepValue
-from agentbook.history.calls import Call, Event, Origin
+from agentbook.history.calls import Call, Origin
 from agentbook.history.processes import Handover
 from agentbook.history.run_history import History
 from agentbook.history.story import Moment, compensated_call
@@ -60,7 +60,7 @@ class Interval:
 
     @property
     def has_own_record(self) -> bool:
-        """False for a call that was in flight at a takeover, until the new holder records something about it."""
+        """False for a call that the new holder has only met, as a wait, a sub-agent or an unknown outcome."""
         return self.moment.event.seq > self.start
 
 
@@ -111,6 +111,7 @@ class _IntervalReader:
         self._calls_of_turn: dict[tuple[History, int], list[Call]] = defaultdict(list)
         self._since_commit: dict[tuple[History, Tenure], list[Interval]] = defaultdict(list)
         self._claimed_at: dict[History, int] = defaultdict(int)
+        self._approved_at: dict[Call, int] = defaultdict(int)
         self._last_of_task: dict[object, int] = defaultdict(int)
         self._before_parallel: dict[object, int] = {}
 
@@ -201,8 +202,8 @@ class _IntervalReader:
         event = moment.event
         if event.kind == "emitted":
             return
-        if call.kind == "question" and is_restart(call.key) and call.within and call.within in self._of_call:
-            moment = _before_restart(moment, self._of_call[call.within][-1])
+        if call.kind == "question" and is_restart(call.key) and call.within:
+            self._approved_at[call.within] = event.seq
         earlier = self._of_call.get(call)
         latest = earlier[-1] if earlier else None
         tenure = self._tenure_of(moment)
@@ -212,12 +213,14 @@ class _IntervalReader:
             latest.resolution = event.resolution
             latest.end = min(latest.end, event.seq)
             return
-        origin = moment.history.origin_at(call, event)
+        origin = moment.history.origin_at(event)
         if latest is not None and latest.tenure is not tenure:
             latest = None
         if event.kind == "started":
-            self._start_call(moment, call, Interval(moment, tenure, origin, event.seq - _BETWEEN), latest)
-        elif latest is not None and _is_outcome_of(latest, event, origin):
+            is_implied = moment.history.event_at(event.seq) is not event
+            start = self._restarted_after(moment, call) if is_implied else event.seq - _BETWEEN
+            self._start_call(call, Interval(moment, tenure, origin, start), latest)
+        elif latest is not None and latest.moment.event.execution is event.execution:
             latest.moment = moment._replace(under=latest.moment.under)
             latest.origin = origin
             latest.end = min(latest.end, event.seq) if event.kind == "interrupted" else event.seq
@@ -228,11 +231,12 @@ class _IntervalReader:
             self._add(Interval(moment, tenure, origin, start, event.seq))
         self._last_of_task[_task_of(moment)] = event.seq
 
-    def _start_call(self, moment: Moment, call: Call, interval: Interval, previous: Interval | None) -> None:
-        if previous is not None and _only_waited(previous):
-            self._of_call[call].pop()
+    def _start_call(self, call: Call, interval: Interval, previous: Interval | None) -> None:
+        moment = interval.moment
+        if previous is not None and previous.moment.event.execution is moment.event.execution:
+            self._of_call[call].pop()  # so far, the call has only waited for its key, or has been met in a replay
         elif previous is not None:
-            previous.end = min(previous.end, moment.event.seq - 1)
+            previous.end = min(previous.end, interval.start - _BETWEEN)
         if call.kind == "sleep":  # most sleeps record no end
             interval.end = max(moment.history.slept_until.get(call, math.inf), moment.event.seq)
         self._add(interval)
@@ -247,8 +251,8 @@ class _IntervalReader:
         if started_after is not None:
             return min(started_after, record.seq - 1) + _BETWEEN  # an imported file may say anything
         claimed_at = self._claimed_at[outcome.history]
-        if event.start is not None:
-            return max(event.start.seq, claimed_at) + _BETWEEN
+        if event.start is not None and event.call is not None:
+            return max(event.start.seq + _BETWEEN, self._restarted_after(outcome, event.call))
 
         # All that remains is that a task makes one call, or one `run.parallel`, after another.
         previous = self._last_of_task[_task_of(outcome)]
@@ -257,6 +261,10 @@ class _IntervalReader:
             if record.parallel is not None:
                 previous = self._before_parallel.setdefault((event.claim, record.parallel), previous)
         return max(previous, claimed_at) + _BETWEEN
+
+    def _restarted_after(self, moment: Moment, call: Call) -> float:
+        """Return the earliest point at which a safe tool, which writes no second intent, can have started again."""
+        return max(self._claimed_at[moment.history], self._approved_at[call]) + _BETWEEN
 
     def _siblings(self, interval: Interval) -> list[Interval]:
         """Return the list that an interval joins. A call that outlives the call around it is not nested."""
@@ -272,33 +280,6 @@ class _IntervalReader:
                     return outer.inner
             under = under.within or under.parent
         return interval.tenure.intervals
-
-
-def _before_restart(approval: Moment, restart: Interval) -> Moment:
-    """Let a call's restart follow its approval, and return the approval as that call's sibling.
-
-    The story lists the approval below the call's one row, and a safe tool writes no second intent.
-    """
-    event = approval.event
-    if event.is_outcome and not restart.has_own_record and restart.end == math.inf:
-        restart.start = event.seq + _BETWEEN
-    return approval._replace(under=restart.moment.under)
-
-
-def _is_outcome_of(interval: Interval, event: Event, origin: Origin) -> bool:
-    """Return whether an outcome belongs to a call's latest interval, and not to a further execution."""
-    if event.start is None:
-        return False
-    # A safe tool that runs again keeps its first intent.
-    return not (origin == "ran again" and interval.has_own_record and interval.moment.event.claim != event.claim)
-
-
-def _only_waited(interval: Interval) -> bool:
-    """Return whether a call that now records an intent has so far only been met in a replay, or waited for its key."""
-    record = interval.moment.event.record
-    if isinstance(record, StepError):
-        return record.outcome == "not_started" and record.raised is None
-    return not interval.has_own_record and interval.origin != "outcome unknown"
 
 
 def _takes_no_time(moment: Moment) -> bool:

@@ -242,7 +242,7 @@ class _PreviewText:
         self.at += end
         self.sent = (self.sent + new)[-_REPEATED_CHARS:]
         self.is_due = self.repeats = False
-        return chunk if chunk.text or chunk.kind == "request" else None
+        return chunk if chunk.text or chunk.kind in ("request", "printed") else None
 
     def _take_calls(self) -> Preview:
         text = partial_calls.encode(self.calls, self.redactor)

@@ -54,6 +54,7 @@ from agentbook.durable.journal.records import (
 from agentbook.durable.journal.state_fold import NO_STATE, changes_between
 from agentbook.durable.journal.unknown_outcomes import unsettled_starts
 from agentbook.history.calls import PROMPT, Call, CallKind, Event, EventKind, Retry, StateChange
+from agentbook.history.executions import add_to_execution
 from agentbook.history.model_requests import RequestLog
 from agentbook.history.positions import PositionAssigner
 from agentbook.history.processes import Handover, Process, ProcessLog
@@ -323,6 +324,8 @@ class History:
         else:
             self._add_to_call(event)
         self._track_sleeps(event)
+        if event.call is not None:
+            add_to_execution(event, event.call, self._log)
         if event.hidden or (event.kind == "interrupted" and event.of != "step"):
             return event  # this includes the resolution with which a holder closes an interrupted tool call
         if isinstance(record, Resolution):

@@ -9,12 +9,13 @@ import math
 from bisect import bisect_left, bisect_right
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
-from itertools import pairwise
+from itertools import groupby, pairwise
 from operator import attrgetter
 from typing import NamedTuple
 
-from agentbook.durable.journal.records import SagaCompensated, SagaFailed, StepRuling
-from agentbook.history.calls import Call, Event
+from agentbook.durable.journal.records import Commit, SagaCompensated, SagaFailed, StepRuling
+from agentbook.history.calls import Call, Event, Execution
+from agentbook.history.executions import is_shown
 from agentbook.history.processes import Handover
 from agentbook.history.run_history import History, link_sub_agents
 
@@ -23,6 +24,9 @@ _PLACE = attrgetter("place")
 # The loops over all events compare kinds, because `isinstance` is slow for pydantic models.
 _OF_ROLLBACK = ("saga.failed", "saga.compensated")
 
+_MOST_FAILURES = 3
+"""The number of equal failures in a row that are shown one by one."""
+
 
 class Moment(NamedTuple):
     """An event at its place in the story.
@@ -30,17 +34,24 @@ class Moment(NamedTuple):
     Attributes:
         history: that of the run or sub-agent that has recorded the event.
         under: the call under which it is nested: that of a sub-agent, or one that encloses its call.
-        call: the call whose row stands here. None for a call's later events, and for events without a call.
+        execution: the one whose row stands here. None for its later events, and for events without a call.
         handover: the change of holder whose line stands here. `event` is then the new claim.
         refused_after: for a refused write, the last sequence before it. `event` is then the fenced claim.
+        failures: for the last of many equal failures, which stands for all of them, their number.
     """
 
     history: History
     event: Event
     under: Call | None
-    call: Call | None = None
+    execution: Execution | None = None
     handover: Handover | None = None
     refused_after: float | None = None
+    failures: int = 0
+
+    @property
+    def call(self) -> Call | None:
+        """The call of `execution`."""
+        return self.execution.call if self.execution else None
 
     @property
     def place(self) -> float:
@@ -63,18 +74,15 @@ def story_of(history: History, refusals: Sequence[Moment] = (), since: int = 0) 
     # Handovers, refused writes and remarks belong to no call. Each is inserted before the first row that follows it.
     for moment in outline.flattened():
         seq = moment.event.record.seq
-        executed_at = seq
-        if fencing and moment.call and seq < fencing[-1].place:
-            # A call keeps its first place when it runs again, but must follow the handover to the process that ran it.
-            executed_at = ran_again_at(moment.history, moment.call) or seq
-        is_fence_due = bool(fencing) and fencing[0].place <= executed_at
+        is_fence_due = bool(fencing) and fencing[0].place <= seq
         is_remark_due = bool(remarks) and _SEQ(remarks[0]) <= seq
         # Within a sub-agent, they wait for real work, and do not precede the records with which a holder resumes it.
         if (is_fence_due or is_remark_due) and (moment.under is None or _is_progress(moment)):
-            due = _until(fencing, executed_at) + _until(remarks, seq)
+            due = _until(fencing, seq) + _until(remarks, seq)
             story += _nested(sorted(due, key=_PLACE), moment.under)
         story.append(moment)
-    return story + sorted([*fencing, *remarks], key=_PLACE)
+    story += sorted([*fencing, *remarks], key=_PLACE)
+    return _with_folded_failures(story)
 
 
 def call_tree(history: History, history_of: Callable[[str], History | None]) -> list[Call]:
@@ -84,7 +92,7 @@ def call_tree(history: History, history_of: Callable[[str], History | None]) -> 
         history_of: returns the history of a sub-agent by its run id, or None if that run does not exist.
     """
     link_sub_agents(history, history_of)
-    return [moment.call for moment in _Outline(history).flattened() if moment.call]
+    return list(dict.fromkeys(moment.execution.call for moment in _Outline(history).flattened() if moment.execution))
 
 
 def replayed_at(history: History, handover: Handover) -> list[Call]:
@@ -99,28 +107,12 @@ def replayed_at(history: History, handover: Handover) -> list[Call]:
             continue
         for call in part.calls:
             is_earlier = call.iteration == claim.iteration and call.events[0].seq < claim.seq
-            if is_earlier and call.kind != "input" and call.origins.get(handover.after.number) == "from the journal":
+            if not is_earlier or call.kind == "input":
+                continue
+            origins = call.execution_at(claim.seq).as_call().origins
+            if origins.get(handover.after.number) == "from the journal":
                 replayed.append(call)
     return replayed
-
-
-def ran_again_at(history: History, call: Call) -> int | None:
-    """Return the sequence by which a later claim had started a call again, or None if none has."""
-    first = call.events[0]
-    last = call.events[-1]
-    is_open = not last.is_outcome
-    # A sub-agent only continues. Its own calls show what the new process has executed.
-    if call.kind not in ("model", "tool", "step") or call.child or (first.claim == last.claim and not is_open):
-        return None
-    if is_open and call.origin == "ran again":  # it has no new record yet
-        claims = (claim.seq for claim in reversed(history.claims.by_id.values()) if claim.iteration == call.iteration)
-        return max(last.seq, next(claims, 0))
-    origins = call.origins
-    for event in reversed(call.events):
-        process = history.process_of(event.claim)
-        if event.claim != first.claim and process and origins.get(process.number) == "ran again":
-            return event.seq
-    return None
 
 
 def compensated_call(moment: Moment) -> Call | None:
@@ -128,6 +120,62 @@ def compensated_call(moment: Moment) -> Call | None:
     record = moment.event.record
     start = moment.history.event_at(record.of) if isinstance(record, SagaCompensated) else None
     return start.call if start else None
+
+
+def _with_folded_failures(story: list[Moment]) -> list[Moment]:
+    """Where only failures and retries follow each other, keep the last of many equal failures, with their number."""
+    if sum(map(_is_error, story)) <= _MOST_FAILURES:
+        return story
+    folded: list[Moment] = []
+    for (is_retrying, _), group in groupby(story, key=lambda moment: (_is_retrying(moment), moment.under)):
+        moments = list(group)
+        folded += _last_failures(moments) if is_retrying else moments
+    return folded
+
+
+def _is_error(moment: Moment) -> bool:
+    event = moment.event
+    return event.error is not None or (event.record.kind == "commit" and _failure_of(moment) is not None)
+
+
+def _is_retrying(moment: Moment) -> bool:
+    if moment.handover or moment.refused_after is not None:
+        return False
+    return moment.event.record.kind == "claim" or _failure_of(moment) is not None
+
+
+def _failure_of(moment: Moment) -> tuple[str, str] | None:
+    """Return what has failed, and the type of its error, for a failed attempt and the events of a failed execution."""
+    event = moment.event
+    if event.execution is None:
+        record = event.record
+        if not isinstance(record, Commit) or record.action != "fail":
+            return None
+        return "attempt", record.error.type if record.error else ""
+    end = event.execution.events[-1]
+    if end.kind != "failed" or end.error is None or end.resolution or end.reuses:
+        return None
+    call = event.execution.call
+    return (call.first_try or call).key, end.error.type
+
+
+def _last_failures(moments: list[Moment]) -> Iterator[Moment]:
+    equal: dict[object, list[Execution | Event]] = defaultdict(list)
+    for moment in moments:
+        failure = _failure_of(moment)
+        if failure is not None and (moment.execution or not moment.event.call):
+            equal[failure].append(moment.execution or moment.event)
+    many = [failures for failures in equal.values() if len(failures) > _MOST_FAILURES]
+    counts = {failures[-1]: len(failures) for failures in many}
+    dropped = {failure for failures in many for failure in failures[:-1]}
+    dropped_attempts = {failure.turn for failure in dropped if isinstance(failure, Event)}
+    for moment in moments:
+        event = moment.event
+        failure = event.execution or event
+        if failure in counts:
+            yield moment._replace(failures=counts[failure])
+        elif failure not in dropped and not (event.record.kind == "claim" and event.turn in dropped_attempts):
+            yield moment
 
 
 def _handovers(history: History) -> Iterator[Moment]:
@@ -145,7 +193,7 @@ def _handover_moment(history: History, handover: Handover, under: Call | None) -
 def _is_progress(moment: Moment) -> bool:
     """Return False for the bookkeeping with which a new holder takes up a sub-agent or closes a call."""
     event = moment.event
-    return bool(moment.call or event.resolution) or event.record.kind in ("answer", "pause", *_OF_ROLLBACK)
+    return bool(moment.execution or event.resolution) or event.record.kind in ("answer", "pause", *_OF_ROLLBACK)
 
 
 def _until(waiting: deque[Moment], seq: int) -> list[Moment]:
@@ -218,8 +266,8 @@ class _Outline:
 
     def __init__(self, root: History, since: int = 0) -> None:
         self.remarks: list[Moment] = []
-        self._moments: dict[Call | None, list[Moment]] = defaultdict(list)
-        self._listed: set[Call] = set()
+        self._moments: dict[Execution | None, list[Moment]] = defaultdict(list)
+        self._listed: set[Execution] = set()
         self._claims: list[int] = []
         self._pauses: list[int] = []
         events = root.events_since(since)
@@ -229,19 +277,19 @@ class _Outline:
             for moments in self._moments.values():
                 moments.sort(key=_SEQ)
 
-    def flattened(self, under: Call | None = None) -> list[Moment]:
-        """Return the moments from top to bottom, each call before those that are nested under it."""
+    def flattened(self, under: Execution | None = None) -> list[Moment]:
+        """Return the moments from top to bottom, each execution before those that are nested under it."""
         flat: list[Moment] = []
         for moment in self._moments[under]:
             flat.append(moment)
-            if moment.call is not None and moment.call in self._moments:
-                flat += self.flattened(moment.call)
+            if moment.execution is not None and moment.execution in self._moments:
+                flat += self.flattened(moment.execution)
         return flat
 
     def _add_root(self, history: History, events: list[Event]) -> None:
         for event in events:
             record = event.record
-            if event.hidden:
+            if event.hidden and not is_shown(event):
                 continue
             if event.call or record.kind in _OF_ROLLBACK:
                 self._add(history, event, None)
@@ -271,10 +319,10 @@ class _Outline:
             seq = handover.claim.seq
             call = agent.call_at(seq)
             if call and not _has_between(self._claims, handover.fenced.seq, seq):  # as after its own timeout
-                self._moments[call] += _handover_moment(history, handover, call)
+                self._moments[call.execution_at(seq)] += _handover_moment(history, handover, call)
         for event in history.events[:]:
             seq = event.record.seq
-            if event.hidden or seq in repeated:
+            if seq in repeated or not is_shown(event):
                 continue
             call = agent.call_at(seq)
             if call is None and _tells_something_later(event, agent):
@@ -296,16 +344,17 @@ class _Outline:
                     yield following.seq
 
     def _add(self, history: History, event: Event, under: Call | None) -> None:
-        call = event.call
-        if call is None:
-            moment = Moment(history, event, under)
-            if event.record.kind != "saga.compensated" or not _only_sums_up(moment):
-                self._moments[under].append(moment)
-            return
-        under = call.within or under
-        row = None if call in self._listed else call
-        self._listed.add(call)
-        self._moments[under].append(Moment(history, event, under, row))
+        for start in event.implied:
+            self._add(history, start, under)
+        execution = event.execution
+        row = None
+        if execution is not None:
+            under = execution.call.within or under
+            row = None if execution in self._listed else execution
+            self._listed.add(execution)
+        moment = Moment(history, event, under, row)
+        if event.record.kind != "saga.compensated" or not _only_sums_up(moment):
+            self._moments[under and under.execution_at(event.seq)].append(moment)
 
 
 def _tells_something_later(event: Event, agent: _SubAgentCalls) -> bool:

@@ -19,7 +19,7 @@ from typing import Literal, NamedTuple
 from agentbook.durable.journal.approval_requests import prompt_of, verdict
 from agentbook.durable.journal.payloads import is_blob
 from agentbook.durable.journal.records import Question, Replay, Timer
-from agentbook.history.calls import Call, Event, Origin
+from agentbook.history.calls import Call, Event, Execution, Origin
 from agentbook.models.model import RECORDED
 from agentbook.views import words
 from agentbook.views.listings import excerpts_of, invocation_of
@@ -51,6 +51,7 @@ _RESOLVED_WITHOUT_EFFECT = {
 _REJECTIONS = {"Denied": "✕ denied", "Skipped": "✕ not run", "NotCalled": "✕ not called"}
 FAILED = Mark("✕ failed", "bad")
 RUNNING = Mark("⋯ running", "running")
+RUNNING_AGAIN = Mark("↻ running again", "running")
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,13 +140,18 @@ class CallWords:
 
 
 def describe(
-    call: Call, origin: Origin | None = None, event: Event | None = None, activity: RunActivity = "running"
+    call: Call,
+    origin: Origin | None = None,
+    event: Event | None = None,
+    activity: RunActivity = "running",
+    failures: int = 0,
 ) -> CallWords:
     """Return what the views say about a call.
 
     Args:
         origin: that in one of the processes that have met the call. Defaults to that in the latest.
         event: the last event of one execution of the call. Defaults to that of the latest.
+        failures: the number of equal failures for which that execution stands, if they are folded.
     """
     origin = origin or call.origin
     event = event or call.events[-1]
@@ -158,8 +164,10 @@ def describe(
     if origin == "resolved":
         origin_mark = _RESOLVED_WITHOUT_EFFECT.get(event.kind, origin_mark)
     outcome = None if origin in ("stopped", "skipped") else _outcome(call, event)
+    if outcome and failures:
+        outcome = failed_often(failures)
     status = origin_mark
-    if outcome and (origin == "ran" or (origin == "ran again" and event.retry)):
+    if outcome and origin in ("ran", "ran again"):
         status = outcome
     if is_unfinished:
         long_status = _progress(call, origin, declared, activity)
@@ -170,6 +178,10 @@ def describe(
     else:
         long_status = _with_reason(status, call, origin)
     return CallWords(call, origin_mark, outcome, status, long_status, declared, tuple(_marks(call, event)))
+
+
+def failed_often(failures: int) -> Mark:
+    return Mark(f"{FAILED.text} {failures:,} times", "bad")
 
 
 def _marks(call: Call, event: Event) -> Iterator[Mark]:
@@ -218,7 +230,7 @@ def _outcome(call: Call, event: Event) -> Mark | None:
 def _progress(call: Call, origin: Origin, declared: Replay | None, activity: RunActivity) -> Mark:
     """Say what becomes of a call that is in flight. Nothing will start an unsafe one again."""
     if activity == "running":
-        return Mark("↻ running again", "running") if origin == "ran again" else RUNNING
+        return RUNNING_AGAIN if origin == "ran again" else RUNNING
     if activity in words.IN_GRACE_PERIOD:
         return Mark(f"⋯ {activity}", "running")
     if declared == "unsafe":
@@ -227,10 +239,12 @@ def _progress(call: Call, origin: Origin, declared: Replay | None, activity: Run
 
 
 def _with_reason(status: Mark, call: Call, origin: Origin) -> Mark:
-    if call.status == "open":  # the user may still have it started again
+    if call.status in ("open", "failed") and origin != "already done":  # the user may start an open call again
         return status
     if origin == "ran again" and call.replay == "safe":
         return Mark(f"{status.text} (safe)", status.tone)
+    if origin == "ran again" and call.replay == "unsafe":
+        return Mark(f"{status.text} ({_why_repeated(call.executions[-1])})", status.tone)
     if origin == "outcome unknown":
         return Mark(f"{status.text}, not started again", status.tone)
     if origin == "already done" and call.status == "completed":
@@ -238,6 +252,12 @@ def _with_reason(status: Mark, call: Call, origin: Origin) -> Mark:
     if origin == "already done":
         return Mark(f"✗ {words.source(call)}", "bad")
     return status
+
+
+def _why_repeated(execution: Execution) -> str:
+    """Say why an unsafe call could start again, so that nobody takes its rows for two effects."""
+    before = execution.call.executions[execution.number - 2].events[-1]
+    return "it had not happened" if before.kind == "did_not_happen" else "it had failed"
 
 
 def is_in_flight(call: Call, origin: Origin, event: Event) -> bool:

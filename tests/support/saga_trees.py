@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import NamedTuple
 
-from agentbook import Agent, ModelReply, SagaAborted, ToolCall, sub_agent, tool, workflow
+from agentbook import Agent, ModelReply, RetryPolicy, SagaAborted, ToolCall, sub_agent, tool, workflow
 from agentbook.agents.worker.event_loops import Loops
 from agentbook.book.reading.export import LoadedRun, read_tree
 from agentbook.book.runtime.definitions import first_snapshot
@@ -38,6 +38,7 @@ class Node:
     """An ``effect``, ``agent``, ``saga``, ``row``, ``parallel`` or ``sleep``. An agent has one part for each reply.
 
     Attributes:
+        refusals: how often an effect outside of any saga fails before it succeeds. The workflow is retried each time.
         asks: True for an effect that, as a tool, needs an approval.
         is_serial: True for an agent that runs one tool at a time, and for a parallel part of a workflow whose last lane
             runs in the caller's own task, so that the other is a background task.
@@ -48,13 +49,14 @@ class Node:
     parts: list = field(default_factory=list)
     is_safe: bool = False
     fails: bool = False
+    refusals: int = 0
     takes: int = 0
     asks: bool = False
     is_serial: bool = False
 
     def __str__(self):
         if self.kind == "effect":
-            return self.name + " safe" * self.is_safe + " fails" * self.fails + " asks" * self.asks
+            return self.name + " safe" * self.is_safe + " fails" * self.fails + " refused" * self.refusals + " asks" * self.asks
         return f"{self.kind} {self.name}({', '.join(map(str, self.parts))})"
 
     def effects(self):
@@ -116,6 +118,10 @@ def saga_tree(seed):
         return saga("agent")
     parts = [saga("saga"), *(rng.choice((stage(1), saga("saga"), tasks(), tasks())) for _ in range(rng.randrange(2)))]
     rng.shuffle(parts)
+    retries = random.Random(f"{seed} retries")
+    for _ in range(retries.choice((0, 0, 1, 2))):
+        refused = node("effect", is_safe=retries.random() < 0.5, refusals=retries.randint(1, 2), takes=1)
+        parts.insert(retries.randint(0, len(parts)), refused)
     return node("row", parts)
 
 
@@ -139,6 +145,7 @@ class Execution:
     Attributes:
         has_intent: True if it leaves a record however it ends.
         is_undisturbed: True if it ran to its end in a process without a fault.
+        has_failed: True if it has raised an error.
     """
 
     what: str
@@ -147,6 +154,7 @@ class Execution:
     has_intent: bool
     end: float = math.inf
     is_undisturbed: bool = False
+    has_failed: bool = False
 
 
 @contextmanager
@@ -156,7 +164,7 @@ def _logged(what, *, has_intent=False):
     execution = Execution(what, process.number, next(world.ticks), has_intent)
     world.log.append(execution)
     try:
-        yield
+        yield execution
         execution.is_undisturbed = not process.faults
     finally:
         execution.end = next(world.ticks)
@@ -164,11 +172,13 @@ def _logged(what, *, has_intent=False):
 
 async def _do(effect, *, is_tool):
     has_intent = not effect.is_safe or (is_tool and current.get().number == 1)  # a tool that runs again writes none
-    with _logged(effect.name, has_intent=has_intent):
+    with _logged(effect.name, has_intent=has_intent) as execution:
         await asyncio.sleep(effect.takes / 2)
         await current.get().note(effect.name, effect.takes / 2)
         await asyncio.sleep(effect.takes / 2)
-    if effect.fails:
+    failures = sum(earlier.has_failed for earlier in current.get().world.log if earlier.what == effect.name)
+    if effect.fails or failures < effect.refusals:
+        execution.has_failed = True
         raise Declined(effect.name)
     return effect.name
 
@@ -330,7 +340,7 @@ class InSagaTree(Process):
         if self.program.kind == "agent":
             return _agent(self.program)
 
-        @workflow("program")
+        @workflow("program", retry=RetryPolicy(max_attempts=10, delay=1))
         async def flow(run, _):
             await _perform(self.program, run)
 
@@ -354,9 +364,10 @@ class InSagaTree(Process):
             self.world.fenced_at.setdefault(self.number, asyncio.get_running_loop().time())
 
     def truth(self, halt):
-        if halt.name not in {done.what for done in self.world.ledger}:
+        effect = next(effect for effect in self.program.effects() if effect.name == halt.name)
+        if effect.refusals or halt.name not in {done.what for done in self.world.ledger}:
             return StatedOutcome("did_not_happen", "user", None)
-        if next(effect.fails for effect in self.program.effects() if effect.name == halt.name):
+        if effect.fails:
             return StatedOutcome("failed", "user", None, ErrorInfo(type="Declined", message=halt.name))
         return StatedOutcome("happened", "user", halt.name)
 

@@ -22,7 +22,11 @@ _IN_GRAPH = {
 
 
 class Told(NamedTuple):
-    """A ``call`` or an ``undo`` by the call's position, a ``rollback``, or a ``takeover`` by the new process."""
+    """A ``call`` or an ``undo`` by the call's position, a ``rollback``, or a ``takeover`` by the new process.
+
+    Attributes:
+        origin: what the row of one execution says about it, or ``failed``.
+    """
 
     kind: str
     what: str = ""
@@ -33,11 +37,19 @@ class Told(NamedTuple):
 
 
 def _call(call, text):
-    """Return a call with the origin that a view's text names. Views word the progress of an open call differently."""
+    """Return an execution with the origin that a view's text names. Views word the progress of an open one differently."""
     if call.status == "open" and call.origin in ("started", "ran again", "continued"):
         return Told("call", call.position)
     found = _ORIGIN.search(text.replace("✗ duplicate of a call", "✓ already done"))  # the chat, if it has failed
-    return Told("call", call.position, found[1] if found else "ran")
+    if found:
+        return Told("call", call.position, found[1])
+    return Told("call", call.position, "failed" if re.search("✕ failed|retried", text) else "ran")
+
+
+def _executions(calls):
+    """Return an iterator over the executions of each model request, tool call and step, by its position."""
+    work = (call for call in calls if call.kind in _WORK)
+    return {call.position: iter([execution.as_call() for execution in call.executions]) for call in work}
 
 
 def _undo(named, calls):
@@ -47,37 +59,32 @@ def _undo(named, calls):
 
 
 def in_timeline(timeline, calls):
-    work = {call.position: call for call in calls if call.kind in _WORK}
+    work = _executions(calls)
     told = []
     for row in timeline.to_json()["rows"]:
         cells = row["processes"]
         if row["position"] in work:
             # A cell says what its process met. The note says that the user has resolved the call since.
-            call = work[row["position"]]
-            note = "".join(row["notes"][-1:])
-            has_started_since = bool(call.events) and call.events[-1].kind == "started"
-            has_run_since = note == "user said it did not happen" and (call.status != "open" or has_started_since)
-            is_resolved = (
-                note.startswith("user said") and not has_run_since and not re.search("↺|already", [*cells.values()][-1])
-            )
-            told.append(_call(call, "✓ resolved" if is_resolved else [*cells.values()][-1]))
+            latest = [*cells.values()][-1]
+            is_resolved = "".join(row["notes"][-1:]).startswith("user said") and not re.search("↺|already", latest)
+            told.append(_call(next(work[row["position"]]), "✓ resolved" if is_resolved else latest))
         elif row["call"].startswith("compensate ") and cells:
             told.append(_undo(row["call"].removeprefix("compensate "), calls))
         elif row["call"].startswith("rollback "):
             told.append(Told("rollback"))
-        elif "took over" in cells.values() and not row["notes"]:
+        elif "took over" in cells.values() and "may have run" in "".join(row["notes"]):
             told.append(Told("takeover", [*cells][-1]))
     return told
 
 
 def in_chat(chat, calls):
-    work = {call.position: call for call in calls if call.kind in _WORK}
+    work = _executions(calls)
     told = []
     for entry in chat.rows:
         takeover = re.match(r"Process \d+ was lost. Process (\d+) took over", entry.text)
         undo = re.match(r"compensation of (.*?)( failed: .*| \(.*| · .*)?$", entry.text)
         if entry.kind in ("call", "model") and entry.position in work:
-            told.append(_call(work[entry.position], entry.note))
+            told.append(_call(next(work[entry.position]), entry.note))
         elif takeover:
             told.append(Told("takeover", takeover[1]))
         elif undo:
@@ -169,8 +176,12 @@ def disagreements(run):
     """Yield each way in which the views of a `LoadedRun` differ in order, origins, takeovers or totals."""
     calls, timeline, chat = run.calls(), run.timeline, run.chat
     story = in_timeline(timeline, calls)
-    listed = [_call(call, f"● {call.origin}") for call in calls if call.kind in _WORK]
-    yield from _difference("run.calls()", listed, [told for told in story if told.kind == "call"])
+    rows = [told.what for told in story if told.kind == "call"]
+    work = [call for call in calls if call.kind in _WORK]
+    yield from _difference("run.calls()", [call.position for call in work], list(dict.fromkeys(rows)))
+    for call in work:
+        if rows.count(call.position) != len(call.executions):
+            yield f"{call.position} has {len(call.executions)} executions, and {rows.count(call.position)} rows"
     yield from _difference("the chat", in_chat(chat, calls), story)
     yield from _graph_disagreements(whole_drawing(run), timeline, calls)
     yield from _replay_disagreements(timeline, chat, calls)

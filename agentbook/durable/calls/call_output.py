@@ -110,6 +110,11 @@ class CallOutput(Scope):
         if previews is not None and text:
             previews.show(self._call, "printed", _COLOURS.sub("", text))
 
+    def announce(self) -> None:
+        """Tell those who watch the run that the call is running, by a preview without text."""
+        if self._previews is not None:
+            self._previews.show(self._call, "printed", "")
+
     def keep(self, text: str) -> None:
         """Store printed text, without a preview."""
         self._text += text

@@ -20,6 +20,7 @@ from agentbook.history.model_requests import Request
 from agentbook.models.messages import UNKNOWN_CALL, AssistantMessage, Message, ToolMessage, UserMessage
 from agentbook.models.plain_values import as_text
 from agentbook.views import model_activity, state, values, words
+from agentbook.views.call_words import describe
 from agentbook.views.chat.direct_call import DirectCall, direct_call
 from agentbook.views.highlighting import highlighted
 from agentbook.views.listings import arguments_html, error_text, listed_arguments
@@ -31,6 +32,7 @@ _EMPTY = "(empty)"
 _READ = "As the model read it"
 _OWN_FRAME = re.compile(rf'(?m)^  File "{re.escape(str(Path(__file__).parents[2]))}[/\\].*\n(?:    .*\n)*')
 _BRIEF = DisplayLimits(rows=10, text=4_000, image=0)
+_EXECUTIONS = 20
 _MESSAGES = 200
 _CHARACTERS = 10_000_000
 
@@ -153,14 +155,14 @@ class Panel:
         if start.of == "model":
             request = start.call.request if start.call else None
             yield Tab("request", "Request", _request(request, limits, self._cache or MessageCache()))
-            response = _outcome(end or start, limits)
+            response = _outcome(end or start, limits) + self._earlier(limits)
             if limits is LIVE:  # a saved notebook has it in the row
                 response = model_activity.render((end or start).activity, limits.text) + response
             yield Tab("response", "Response", response)
             return
         if end is not None:
             if limits is LIVE or end.error or not (self.figures or self.tables):
-                yield Tab("result", "Result", _outcome(end, limits))
+                yield Tab("result", "Result", _outcome(end, limits) + self._earlier(limits))
             elif values.is_structure(end.value):  # a saved notebook stores each picture and table once
                 yield Tab("result", "Result", values.fields(values.outline(end.value), limits))
             yield from self._as_read(limits)
@@ -174,6 +176,16 @@ class Panel:
             yield Tab("arguments", "Arguments", arguments_html(self.call, limits))
         elif start.of in ("question", "sleep"):
             yield Tab("arguments", "Arguments", values.render(start.value, limits))
+
+    def _earlier(self, limits: DisplayLimits) -> str:
+        """Return the outcomes of the call's earlier executions, whose rows open this panel too."""
+        shown = ""
+        for execution in reversed(self.call.executions[-_EXECUTIONS:-1]):
+            call = execution.as_call()
+            shown += note(f"Execution {execution.number}: {describe(call).status.text}")
+            if call.end is not None and call.error is not None:
+                shown += _outcome(call.end, limits)
+        return shown
 
     def _reader(self) -> Call | None:
         """Return the first model call after this tool call has ended."""

@@ -25,7 +25,7 @@ from agentbook.history.reply_formats import ProviderCall, Reasoning
 from agentbook.history.run_history import History
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.views import markdown, model_activity, values, words
-from agentbook.views.call_words import RUNNING
+from agentbook.views.call_words import RUNNING, RUNNING_AGAIN
 from agentbook.views.chat.types import Draft
 from agentbook.views.untrusted_text import prose, visible
 
@@ -49,9 +49,10 @@ class InFlight:
     """What a call has streamed so far. Control characters are escaped.
 
     Attributes:
-        name: ``model`` or the name of a step; empty if the call has a row already.
+        name: ``model`` or the name of a step or tool; empty if the call has a row already.
         name_in_row: the name that this row shows.
         below: the position of that row, or else of the row of the sub-agent that makes the call.
+        is_restart: whether a safe tool runs again, of which the journal has no record yet.
         doing: what a model does, such as ``thinking``, or what it did before its text started.
         calls: the tool calls that a model is writing, which are not escaped.
     """
@@ -61,6 +62,7 @@ class InFlight:
     name: str = ""
     name_in_row: str = ""
     below: str = ""
+    is_restart: bool = False
     since: str = ""
     doing: str = ""
     reasoning: str = ""
@@ -188,16 +190,22 @@ class Drafts:
         name = "model" if is_model else visible(own_position)
         recorded = history.call_at(own_position)
         name_in_row = ""
+        is_restart = False
         if not is_model and recorded is not None and recorded.status == "open":
-            name_in_row = visible(recorded.name)
-            name = ""
-            below = position
+            is_restart = recorded.origin == "interrupted" and recorded.child is None
+            if is_restart:
+                name = visible(recorded.name)
+            else:
+                name_in_row = visible(recorded.name)
+                name = ""
+                below = position
         return InFlight(
             id=id_,
             position=position,
             name=name,
             name_in_row=name_in_row,
             below=below,
+            is_restart=is_restart,
             since=min(stream.of.since for stream in call.streams.values()) if name else "",
             doing=_doing(call) if is_model else "",
             reasoning=prose(call.text_of("reasoning").strip(), LONGEST),
@@ -275,9 +283,11 @@ def _html_row(call: InFlight) -> str:
     called = f'<bdi class="ab-gist">{escape(call.name)}</bdi>'
     if call.doing:
         called += f' <bdi class="ab-gist ab-did">{escape(call.doing)}</bdi>'
+    position = visible(call.position) if is_model or call.is_restart else ""
+    status = RUNNING_AGAIN if call.is_restart else RUNNING
     row = (
-        f'<bdi class="ab-position">{escape(visible(call.position)) if is_model else ""}</bdi> '
-        f'<span class="ab-called">{called}</span> <span class="ab-how ab-running">{RUNNING.text}</span>'
+        f'<bdi class="ab-position">{escape(position)}</bdi> '
+        f'<span class="ab-called">{called}</span> <span class="ab-how ab-running">{status.text}</span>'
     )
     if not call.reasoning:
         return f'<div class="ab-called-row">{row}</div>'

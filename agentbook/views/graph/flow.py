@@ -139,7 +139,9 @@ class _ItemReader:
     def _call_item(self, interval: Interval, call: Call) -> Item:
         event = interval.moment.event
         activity = "interrupted" if interval.tenure in self._interrupted else "running"
-        described = describe(call, interval.origin, event, activity)
+        if event.execution is not None:
+            call = event.execution.as_call()
+        described = describe(call, interval.origin, event, activity, interval.moment.failures)
         item = Item(call.kind, _name(call), call=call, unsafe=described.is_unsafe, is_replay=interval.is_replay)
         if interval.inner:
             item.inner = self.items(interval.inner)

@@ -53,15 +53,15 @@ def _scale(found: Sequence[Bar]) -> dict[float, float]:
 
 
 def _executions(line: Line) -> Iterator[Bar]:
-    call = line.call
+    call = line.execution and line.execution.as_call()
     if call is None or call.kind == "input" or call.source is not None:
         return
     if call.kind in ("question", "sleep") or call.child is not None or line.below:
         yield _wait(call, line)
         return
-    finished = {(event.start, event.claim) for event in call.events if event.is_outcome}
+    finished = {event.claim for event in call.events if event.is_outcome}
     for event in call.events:
-        if event.kind == "started" and (event, event.claim) not in finished:
+        if event.kind == "started" and event.claim not in finished:
             yield _unfinished(event, line)
         elif event.kind in ("returned", "failed", "unknown") and event.ms is not None and not event.reuses:
             end = _seconds(event.at)
@@ -70,7 +70,11 @@ def _executions(line: Line) -> Iterator[Bar]:
 
 def _wait(call: Call, line: Line) -> Bar:
     begin = _seconds(call.events[0].at)
-    end = _seconds((call.end or line.timeline.history.events[-1]).at)
+    history = line.timeline.history
+    last = call.end or history.events[-1]
+    if call.end is None and not call.executions[-1].is_latest:
+        last = history.claims.fence_after(line.event.seq) or last
+    end = _seconds(last.at)
     if call.kind == "sleep" and isinstance(call.input, str):
         end = min(end, _seconds(call.input))
     return Bar(begin, max(begin, end), "wait")

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal, Self
 
 from agentbook.durable.journal.records import Claim, Commit, Pause, SagaFailed
-from agentbook.history.calls import Call, Event
+from agentbook.history.calls import Call, Event, Execution
 from agentbook.history.processes import Handover
 from agentbook.history.run_history import History
 from agentbook.history.story import Moment, compensated_call, story_of
@@ -72,7 +72,7 @@ class RunTree:
 
 @dataclass(slots=True, eq=False)
 class Line:
-    """A call, a notable record, or the heading of the lines `below` it.
+    """An execution of a call, a notable record, or the heading of the lines `below` it.
 
     Attributes:
         timeline: that of the run or sub-agent to which the line belongs.
@@ -80,6 +80,7 @@ class Line:
         turn: the turn of the root run.
         group: what the lines below a heading have in common. For a saga, that is its name.
         handover: what a fence stands for.
+        failures: as in `Moment`.
         is_top: whether it is below no other line, and does not continue a group of concurrent calls.
     """
 
@@ -91,7 +92,12 @@ class Line:
     turn: int = 1
     group: object = None
     handover: Handover | None = None
+    failures: int = 0
     is_top: bool = False
+
+    @property
+    def execution(self) -> Execution | None:
+        return self.event.execution if self.kind == "call" else None
 
     @property
     def call(self) -> Call | None:
@@ -100,9 +106,9 @@ class Line:
     @property
     def is_incident(self) -> bool:
         """True if a shortened table should keep this line."""
-        if self.call is None:
+        if self.execution is None:
             return self.kind in ("fence", "refused", "attempt") or isinstance(self.event.record, SagaFailed)
-        return self.call.status != "completed"
+        return self.execution.as_call().status != "completed"
 
 
 def outline(timeline: RunTree, since: int = 0, turn: int = 1) -> list[Line]:
@@ -150,7 +156,6 @@ class _Tree:
         for history in {moment.history for moment in story}:
             claims = history.claims.by_id.values()
             self._retried.update((history, claim.iteration) for claim in claims if claim.attempt > 1)
-        self._early_fences = set(_early_fences(story))
         for moment in story:
             if moment.history in self._parts:
                 self._add(moment)
@@ -158,9 +163,9 @@ class _Tree:
     def _add(self, moment: Moment) -> None:
         event = moment.event
         part = self._parts[moment.history]
-        if moment.call is not None:
-            line = Line("call", part, event)
-            self._below[moment.call] = line.below
+        if moment.execution is not None:
+            line = Line("call", part, event, failures=moment.failures)
+            self._below[moment.execution.call] = line.below
             self._siblings(moment).append(line)
         elif moment.handover is not None:
             if moment.handover.ended != "released":
@@ -169,7 +174,7 @@ class _Tree:
             self._last_siblings.pop(moment.under, None)  # it opens no heading, and later lines must follow it
             self._below[moment.under].append(Line("refused", part, event))
         elif event.call is None and _is_notable(event, moment.history):
-            self._siblings(moment).append(Line("record", part, event))
+            self._siblings(moment).append(Line("record", part, event, failures=moment.failures))
 
     def _siblings(self, moment: Moment) -> list[Line]:
         """Return the list that a moment's line joins, and open the headings above it."""
@@ -180,8 +185,7 @@ class _Tree:
         is_own = moment.history is self._root.history
         if under is not None:
             is_own = under.child == event.record.run
-        is_early = moment.handover is not None and event in self._early_fences
-        if is_early or (call is None and not is_own):
+        if call is None and not is_own:
             return self._last_siblings.get(under, siblings)  # its own headings would interrupt those around it
         if is_own and (moment.history, event.record.iteration) in self._retried:
             siblings = self._group("attempt", event.turn, moment, siblings)
@@ -205,16 +209,6 @@ class _Tree:
         else:
             siblings.append(Line(kind, self._parts[moment.history], moment.event, group=group))
         return siblings[-1].below
-
-
-def _early_fences(story: list[Moment]) -> Iterator[Event]:
-    """Yield the claims that stand before an older call, because they have run it again."""
-    next_call = None
-    for moment in reversed(story):
-        if moment.call:
-            next_call = moment.event
-        elif moment.handover and next_call and next_call.seq < moment.event.seq:
-            yield moment.event
 
 
 def _refusals(timeline: RunTree) -> Iterator[Moment]:

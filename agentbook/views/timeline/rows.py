@@ -1,4 +1,4 @@
-"""The rows of a timeline: each call with its words in each process and its history, and the records without a call.
+"""The rows of a timeline: each execution of a call with its words in each process, and the records without a call.
 
 The text is free of control characters, but not escaped for HTML.
 """
@@ -72,30 +72,30 @@ class Row:
 
 def row_of(line: Line) -> Row:
     """Describe a line of the outline."""
-    if line.call is None:
+    if line.execution is None:
         row = _remark(line)
     else:
-        row = call_row(line.call)
-        source = words.source(line.call)
-        if line.call.is_copied and source.endswith(f"#{line.call.position}"):
+        call = line.execution.as_call()
+        row = call_row(call, line.failures)
+        source = words.source(call)
+        if call.is_copied and source.endswith(f"#{call.position}"):
             row.notes.remove(Mark(source))  # the totals name the original, and the position is the same
-        _show_earlier_failures(row, line.call, line)
-        if line.call.status == "open":
-            _show_progress(row, line.call, line)
+        if call.status == "open" and line.execution.is_latest:
+            _show_progress(row, call, line)
     row.depth = line.depth
     row.turn = line.turn
     return row
 
 
-def call_row(call: Call) -> Row:
-    """Describe a call, as far as its own records tell."""
+def call_row(call: Call, failures: int = 0) -> Row:
+    """Describe a call, as far as its own records tell. `failures` is as for `describe`."""
     described = describe(call)
     row = Row(
         label=f"sub-agent {described.label}" if call.child else described.label,
         position=call.position,
         result=_result(call),
         unsafe=described.is_unsafe,
-        cells={process: describe(call, origin).status for process, origin in call.origins.items()},
+        cells={process: describe(call, origin, failures=failures).status for process, origin in call.origins.items()},
         notes=[*described.marks, *_notes(call)],
         is_input=call.kind == "input",
         depth=call.depth,
@@ -178,16 +178,6 @@ def _answered(answer: Answer) -> str:
     return text
 
 
-def _show_earlier_failures(row: Row, call: Call, line: Line) -> None:
-    """Keep a failure in its process's cell when a later process has run the call again."""
-    if len(row.cells) < 2:
-        return
-    last_events = {line.timeline.history.process_of(event.claim): event for event in call.events}
-    for process, event in last_events.items():
-        if process and event.kind == "failed" and event is not call.end and call.origins[process.number] == "ran":
-            row.cells[process.number] = FAILED
-
-
 def _show_progress(row: Row, call: Call, line: Line) -> None:
     """Add what the journal cannot tell about an open call: whether anything is still working on it."""
     status = line.timeline.head.status
@@ -250,6 +240,8 @@ def _fence(handover: Handover, line: Line) -> Row:
         row.cells = _own_cell(line, Mark("claimed again"))
     else:
         row.cells = {handover.before.number: Mark("fenced", "bad"), **_own_cell(line, Mark("took over"))}
+    if handover.ended == "lost":
+        row.notes.append(Mark(words.unrecorded_work(handover)))
     if handover.ended == "abandoned":
         reason = "was abandoned"
         if facts.step.timeout and not facts.saga:
@@ -267,7 +259,8 @@ def _record(line: Line) -> Row:
             waited = words.after_wait(history.claims.endings.get(before.claim), record)
             return Row(words.joined(waited, _code_change(record, line)) or "resumed")
         case Commit(action="fail"):
-            return Row("the attempt ended", notes=[Mark(words.failure(record), "bad")])
+            label = f"the last of {line.failures:,} failed attempts ended" if line.failures else "the attempt ended"
+            return Row(label, notes=[Mark(words.failure(record), "bad")])
         case Commit(action="abort"):
             return Row("rolled back")
         case Commit():

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from agentbook.durable.journal.block_steps import TRY
 from agentbook.history.calls import Call, Event
 from agentbook.history.crash_prediction import Prediction
+from agentbook.history.executions import is_shown
 from agentbook.history.run_history import History
 from agentbook.views.timeline.outline import REMARKS, Line
 from agentbook.views.timeline.rows import Row
@@ -84,7 +85,7 @@ def _outermost_start(event: Event, history: History) -> int:
     while call and (call.within or call.parent):
         call = call.within or call.parent
     events = call.events if call else []
-    return next((own.seq for own in events if not own.hidden and own.seq < event.seq), event.seq)
+    return next((own.seq for own in events if is_shown(own) and own.seq < event.seq), event.seq)
 
 
 def _root_iteration(line: Line) -> int:

@@ -189,7 +189,7 @@ def _fold_committed_turns(
     folded: dict[Line, list[Call]] = {}
     for _, grouped in groupby(outlined, key=lambda line: line.turn):
         turn = list(grouped)
-        calls = [line.call for line in turn if line.call and line.call in predictions]
+        calls = list(dict.fromkeys(line.call for line in turn if line.call and line.call in predictions))
         is_committed = calls and all(predictions[call].fate == _COMMITTED for call in calls)
         if is_committed and turn[0].event.record.iteration < timeline.history.events[-1].record.iteration:
             folded[turn[0]] = calls
@@ -203,7 +203,8 @@ def _predicted(line: Line, folded: list[Call] | None, predictions: Mapping[Call,
     row.took = ""
     row.is_current = _shows(line, current)
     call = folded[0] if folded else line.call
-    if call and call in predictions:
+    is_repeated_below = not folded and line.execution and not line.execution.is_latest
+    if call and call in predictions and not is_repeated_below:
         fate, reason = predictions[call]
         word = words.FATES[fate]
         text = f"{word.sign} {fate}"
@@ -223,7 +224,7 @@ def _sections(rows: list[Row], timeline: Timeline, *, is_last: bool) -> list[Sec
 
 def _shows(line: Line, event: Event) -> bool:
     if event.call:
-        return line.call is event.call
+        return line.execution is event.execution
     return line.event is event
 
 

@@ -25,6 +25,8 @@ STORIES = int(os.environ.get("STORIES") or times(100))
 
 # A rollback closes a call of a nested sub-agent long after both were interrupted.
 LATE_INTERRUPTION = 744
+# An unsafe call is interrupted, is said not to have happened, and is interrupted again.
+TWICE_INTERRUPTED = 949
 
 
 def seeds(number, *rare):
@@ -56,9 +58,10 @@ def departures(run, program, ledger):
     for first, second in combinations(shown, 2):
         if not program.may_overlap(first, second) and places[first][0] > places[second][0]:
             yield f"{first} happened before {second}, but is told after it"
+    recorded = {(name, process) for name, process, _ in executions_in(run.timeline, names)}
     for done in in_time:
         takeover = Told("takeover", str(done.process))
-        is_recorded = done.what in places and (done.what.startswith("undo") or story[places[done.what][-1]].origin)
+        is_recorded = (done.what, done.process) in recorded or (done.what.startswith("undo") and done.what in places)
         if takeover in story and is_recorded and story.index(takeover) > places[done.what][-1]:
             yield f"process {done.process} did {done.what}, which is told before it took over"
     labels = [row.label for row in run.timeline.rows()]
@@ -69,6 +72,31 @@ def departures(run, program, ledger):
         yield from (f"{done.what} happened, but is not told" for done in in_time if done.what not in places)
         happened = {done.what for done in ledger}
         yield from (f"{what} is told, but did not happen" for what in places if "undo" in what and what not in happened)
+
+
+def executions_in(timeline, names):
+    """Yield the name, the process and the cell of each row that shows an execution of a call."""
+    for row in timeline.rows():
+        if row.position in names:
+            process, cell = next(iter(row.cells.items()))
+            yield names[row.position], process, cell.text
+
+
+def miscounted(run, program, log):
+    """Yield each way in which the rows of an ended run depart from the logged executions. The chat has the same rows."""
+    rows = list(executions_in(run.timeline, {call.position: call.name for call in run.calls()}))
+    for name in {effect.name for effect in program.effects()}:
+        logged = [execution for execution in log if execution.what == name]
+        for process in {execution.process for execution in logged} | {row[1] for row in rows if row[0] == name}:
+            cells = [cell for what, number, cell in rows if (what, number) == (name, process)]
+            ended = [cell == "✕ failed" for cell in cells if cell.startswith(("●", "↻", "✕ failed"))]
+            own = [execution for execution in logged if execution.process == process]
+            # A fault may keep the outcome of a process's last execution from the journal.
+            failures = [execution.has_failed for execution in own]
+            certain = sum(execution.is_undisturbed for execution in own)
+            intents = sum(execution.has_intent for execution in own)
+            if ended != failures[: len(ended)] or len(ended) < certain or len(cells) < intents:
+                yield f"process {process} has the rows {cells} for {name}, whose executions were {own}"
 
 
 def misplaced_refusals(run, program, ledger, fenced_at):
@@ -121,7 +149,7 @@ def misdrawn(run, program, log):
 @pytest.mark.rule("one-story")
 @pytest.mark.rule("graph-is-true")
 def test_all_views_tell_what_happened_in_a_saga_with_sub_agents():
-    for seed in seeds(STORIES, LATE_INTERRUPTION):
+    for seed in seeds(STORIES, LATE_INTERRUPTION, TWICE_INTERRUPTED):
         program = saga_tree(seed)
         _, undisturbed, places = lived_through(program)
         faults = faults_for(seed, places)
@@ -134,8 +162,8 @@ def test_all_views_tell_what_happened_in_a_saga_with_sub_agents():
             assert not wrong, f"SEED={seed}: {wrong[0]}\n{program}\n{faults}\n\n{run.timeline}\n\n{run.chat}"
         for lived in (undisturbed, world):
             run, _ = lived.seen[-1]
-            wrong = list(misdrawn(run, program, lived.log))
-            assert not wrong, f"SEED={seed}: {wrong[0]}\n{program}\n{faults}\n\n{run.graph(folded=False)}"
+            wrong = [*miscounted(run, program, lived.log), *misdrawn(run, program, lived.log)]
+            assert not wrong, f"SEED={seed}: {wrong[0]}\n{program}\n{faults}\n\n{run.timeline}\n\n{run.graph(folded=False)}"
 
 
 def stale_stops(timeline):
