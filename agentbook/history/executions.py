@@ -50,7 +50,8 @@ def _is_of_new_execution(event: Event, call: Call, log: ProcessLog) -> bool:
     events = call.executions[-1].events
     last = next((earlier for earlier in reversed(events) if earlier.kind != "emitted"), events[0])
     if event.kind == "started":
-        return not (_waits_for_key(last) or (last.kind == "started" and call.child is not None))
+        continues_sub_agent = last.kind == "started" and call.child is not None
+        return not (continues_sub_agent or _has_only_waited(call.executions[-1], last))
     if call.kind in ("input", "question", "sleep"):
         return False
     if last.kind in ("failed", "stopped", "not_started") and not last.resolution:
@@ -58,8 +59,11 @@ def _is_of_new_execution(event: Event, call: Call, log: ProcessLog) -> bool:
     return last.kind == "started" and _has_restarted(call, event, log)
 
 
-def _waits_for_key(event: Event) -> bool:
-    record = event.record
+def _has_only_waited(execution: Execution, last: Event) -> bool:
+    """Return whether a call has so far only waited for its effect key, or for the outcome of the call that has it."""
+    if (execution.source or "").startswith("once ") and not last.is_outcome:
+        return True
+    record = last.record
     return isinstance(record, StepError) and record.outcome == "not_started" and record.raised is None
 
 

@@ -43,7 +43,6 @@ from agentbook.durable.journal.records import (
     StepSkipped,
     StepStarted,
     StepValue,
-    Stopped,
     Timer,
     TimerFired,
     ToolIntent,
@@ -186,7 +185,7 @@ class History:
 
     def _track_retries(self, event: Event) -> None:
         record = event.record
-        if isinstance(record, Commit | Pause | Stopped):
+        if record.kind in ("commit", "pause", "stopped"):
             self.drop_due_retries()
         if event.of != "model" or event.kind not in ("failed", "returned"):
             return

@@ -56,7 +56,13 @@ class Node:
 
     def __str__(self):
         if self.kind == "effect":
-            return self.name + " safe" * self.is_safe + " fails" * self.fails + " refused" * self.refusals + " asks" * self.asks
+            return (
+                self.name
+                + " safe" * self.is_safe
+                + " fails" * self.fails
+                + " refused" * self.refusals
+                + " asks" * self.asks
+            )
         return f"{self.kind} {self.name}({', '.join(map(str, self.parts))})"
 
     def effects(self):

@@ -37,7 +37,7 @@ class Told(NamedTuple):
 
 
 def _call(call, text):
-    """Return an execution with the origin that a view's text names. Views word the progress of an open one differently."""
+    """Return an execution with the origin that a view's text names. Views word an open one differently."""
     if call.status == "open" and call.origin in ("started", "ran again", "continued"):
         return Told("call", call.position)
     found = _ORIGIN.search(text.replace("✗ duplicate of a call", "✓ already done"))  # the chat, if it has failed

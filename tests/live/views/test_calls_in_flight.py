@@ -16,11 +16,12 @@ from support.processes import wait_until
 from support.providers.script import Answer, Call, Held, Search
 
 import agentbook
-from agentbook import Agent, ScriptedModel, ToolCall, python_tool, sub_agent, tool, workflow
+from agentbook import Agent, RunWaiting, ScriptedModel, ToolCall, python_tool, sub_agent, tool, workflow
 from agentbook.book.live.call_log import showing_calls
 from agentbook.book.live.presenters import RunViews
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.call_previews import RequestPreview
+from agentbook.durable.runs import control
 
 THOUGHT = "The table covers four years, so I divide by four."
 SEARCH = Search("Seattle rainfall", {"https://example.org/normals": "Climate normals"})
@@ -90,6 +91,28 @@ def test_a_cancelled_request_is_no_longer_in_flight_and_counts_as_interrupted(bo
     wait_until(lambda: not book.core.worker.holding)
     assert [call.status for call in run.calls() if call.kind == "model"] == ["stopped"]
     assert run.costs().total.interrupted == 1
+
+
+def test_a_safe_tool_that_runs_again_has_a_row_before_it_has_a_record(book, gate):
+    started = threading.Event()
+
+    @tool(replay="safe")
+    async def look() -> None:
+        started.set()
+        await asyncio.to_thread(gate.wait, DEADLINE)
+
+    analyst = Agent("analyst", model=ScriptedModel([ToolCall("look"), "Done."]), tools=[look])
+    run = book.start(analyst, "Look.", conversation=True)
+    assert started.wait(DEADLINE)
+    book.core.service.call(control.pause, book.core.connection, run.id)
+    with pytest.raises(RunWaiting, match="is paused"):
+        run.wait()
+    run.resume()
+    chat = chat_of(book, run.id)
+    sees(chat, {"position": "1.1", "name": "look", "is_restart": True})
+    gate.set()
+    run.wait()
+    sees(chat)
 
 
 def test_a_quick_call_sends_no_preview(book, monkeypatch):

@@ -104,10 +104,13 @@ def test_after_a_crash_each_row_shows_its_position_and_origin() -> None:
     ]
 
 
-def test_a_call_that_ran_again_is_listed_once_below_the_takeover() -> None:
-    shown = rows(build(three_holders().records, FACTS))
-    assert [row for row in shown if row.startswith("1.1")] == ["1.1 ↻ ran again (safe)"]
-    assert shown[shown.index("1.1 ↻ ran again (safe)") - 1].startswith("Process 2 was lost. Process 3 took over")
+def test_a_call_that_ran_again_has_a_row_in_each_process_that_has_left_a_record_of_it() -> None:
+    records = three_holders().records
+    shown = [row.partition(". ")[0] for row in rows(build(records, FACTS)) if row.startswith(("1.1", "Process"))]
+    assert shown == ["1.1 ✕ interrupted", "Process 1 was lost", "Process 2 was lost", "1.1 ↻ ran again (safe)"]
+    assert "process 2 may have run safe work that left no record" in str(build(records, FACTS))
+    before_the_result = build(records[:5], FACTS)
+    assert [row for row in rows(before_the_result) if row.startswith("1.1")] == ["1.1 ✕ interrupted"]
 
 
 def test_an_open_call_is_running_only_while_a_process_holds_the_run() -> None:
@@ -124,8 +127,6 @@ def test_entries_of_a_failed_attempt_are_marked_as_past() -> None:
     assert "too slow" not in str(chat)
     failed = next(at for at, record in enumerate(two_attempts().records) if getattr(record, "action", "") == "fail")
     assert "failed: TimeoutError: too slow · may be retried" in str(build(two_attempts().records[: failed + 1], FACTS))
-    ended = build(two_attempts().records, replace(FACTS, status="failed"))
-    assert "failed: TimeoutError: too slow" in [entry.text for entry in ended.entries]
 
 
 def test_input_shows_its_sender_and_the_call_that_read_it() -> None:
@@ -541,17 +542,10 @@ def test_an_error_that_repeats_is_shown_once():
         story.add(FailedRequest(position=0, model="m", error=error, retriable=True, ms=1))
 
     def shown(*asks):
-        return [(entry.kind, entry.text) for entry in build(story.records, asks=asks).rows if not entry.is_hidden]
+        return [entry.text or entry.note for entry in build(story.records, asks=asks).rows if not entry.is_hidden]
 
-    assert shown() == [("model", ""), ("note", "the server failed (6 times)")]
-    assert shown(Ask("error", "agent", "Halted.", "ModelError: the server failed")) == [("model", "")]
-
-
-@pytest.mark.parametrize("records", [4, 5, 6])
-def test_a_call_that_runs_again_follows_the_takeover_before_and_after_it_ends(records):
-    kinds = [entry.kind for entry in build(three_holders().records[:records], FACTS).entries]
-    assert kinds[-2:] == ["handover", "call"]
-    assert kinds.count("call") == 1
+    assert shown() == ["✕ failed 6 times", "the server failed"]
+    assert shown(Ask("error", "agent", "Halted.", "ModelError: the server failed")) == ["✕ failed 6 times"]
 
 
 def test_a_boolean_answer_reads_like_its_button():

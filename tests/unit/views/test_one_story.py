@@ -83,7 +83,7 @@ def executions_in(timeline, names):
 
 
 def miscounted(run, program, log):
-    """Yield each way in which the rows of an ended run depart from the logged executions. The chat has the same rows."""
+    """Yield each way in which the timeline's rows, and so the chat's, depart from the logged executions."""
     rows = list(executions_in(run.timeline, {call.position: call.name for call in run.calls()}))
     for name in {effect.name for effect in program.effects()}:
         logged = [execution for execution in log if execution.what == name]
@@ -163,7 +163,9 @@ def test_all_views_tell_what_happened_in_a_saga_with_sub_agents():
         for lived in (undisturbed, world):
             run, _ = lived.seen[-1]
             wrong = [*miscounted(run, program, lived.log), *misdrawn(run, program, lived.log)]
-            assert not wrong, f"SEED={seed}: {wrong[0]}\n{program}\n{faults}\n\n{run.timeline}\n\n{run.graph(folded=False)}"
+            assert not wrong, (
+                f"SEED={seed}: {wrong[0]}\n{program}\n{faults}\n\n{run.timeline}\n\n{run.graph(folded=False)}"
+            )
 
 
 def stale_stops(timeline):

@@ -20,6 +20,7 @@ from agentbook.durable.journal.records import (
 from agentbook.history.run_history import History
 from agentbook.history.story import call_tree
 from agentbook.views.chat import transcript
+from agentbook.views.chat.call_panel import Panel
 from agentbook.views.graph.run_graph import of_run
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline.run_timeline import Timeline, TimelineBuilder, build
@@ -92,6 +93,7 @@ def test_all_views_tell_a_takeover_in_a_sub_agent_and_a_rollback_once_and_in_ord
         "  flight",
         "  stay",
         "    stay/1.0",
+        "    stay/1.1",
         "    fence at record 5",
         "    stay/1.1",
         "    stay/1.2",
@@ -105,6 +107,7 @@ def test_all_views_tell_a_takeover_in_a_sub_agent_and_a_rollback_once_and_in_ord
         (None, "flight"),
         (None, "stay"),
         ("call-2", "stay/1.0"),
+        ("call-2", "stay/1.1"),
         ("call-2", "Process 1 was lost. Process 2 took over and replayed 2 calls."),
         ("call-2", "stay/1.1"),
         ("call-2", "stay/1.2"),
@@ -114,6 +117,73 @@ def test_all_views_tell_a_takeover_in_a_sub_agent_and_a_rollback_once_and_in_ord
         (None, "compensation of flight"),
     ]
     assert "\n      stay/1.2 room unsafe" in str(tree.chat())
+
+
+def retried(failures: int) -> Tree:
+    """A workflow whose unsafe step is refused in its first attempts."""
+    tree = Tree()
+    for attempt in range(1, failures + 2):
+        tree["r"].turn(0, attempt).claim("kernel 1", f"{attempt}a")
+        tree["r"].add(step("charge"))
+        if attempt <= failures:
+            tree["r"].add(StepError(name="charge", error=DECLINED, outcome="failed"))
+            tree["r"].commit("fail", error=DECLINED, retriable=True)
+    tree["r"].add(StepValue(name="charge", value="paid"))
+    return tree
+
+
+def test_each_execution_stands_in_its_attempt_and_the_panel_has_them_all():
+    tree = retried(1)
+    assert tree.rows() == [
+        "turn 1 · attempt 1",
+        "  charge",
+        "  the attempt ended",
+        "turn 1 · attempt 2",
+        "  retried immediately",
+        "  charge",
+    ]
+    assert [(row.note, row.result) for row in tree.chat().rows if row.panel] == [
+        ("✕ failed", "Declined: "),
+        ("↻ ran again (it had failed)", "paid"),
+    ]
+    history = tree.timeline().history
+    result = Panel(history.calls[0], history.calls).live()[0].html
+    assert "paid" in result
+    assert "Execution 1: ✕ failed" in result
+
+
+def test_many_failed_attempts_fold_in_every_view():
+    tree = retried(50)
+    assert [row.note for row in tree.chat().rows if row.panel] == ["✕ failed 50 times", "↻ ran again (it had failed)"]
+    rows = tree.timeline().rows()
+    assert [row.cells[1].text for row in rows if row.position] == ["✕ failed 50 times", "↻ ran again"]
+    assert len(rows) == 7
+    nodes = [node.label for node in of_run(tree.timeline()).nodes if node.position]
+    assert len(nodes) == 2
+    assert "✕ failed 50 times" in nodes[0]
+
+
+def test_a_step_inside_a_tool_shows_that_the_tool_runs_again():
+    tree = Tree()
+    tree["r"].claim("kernel 1", "a")
+    key = tree["r"].intent(1, "book").key
+    tree["r"].add(StepValue(name=f"{key}/search", value=1))
+    tree["r"].pause("sleep")
+    tree["r"].claim("kernel 1", "b")
+    tree["r"].add(StepValue(name=f"{key}/reserve", value=1))
+    assert [row.strip() for row in tree.rows()] == ["1.1", "1.1/search", "1.1", "1.1/reserve"]
+    assert [row.origin for row in tree.chat().rows if row.position == "1.1"] == ["waited", "ran again"]
+
+
+def test_a_process_that_gives_up_at_the_restart_limit_has_met_no_call():
+    story = Story("r")
+    story.claim("kernel 1", "a")
+    story.model(0)
+    story.intent(1, "orders")
+    story.claim("kernel 2", "b")
+    story.claim("kernel 3", "c")
+    story.commit("fail", reason="restart_limit", retriable=True)
+    assert [call.origins for call in History(story.records).calls] == [{1: "ran"}, {1: "interrupted"}]
 
 
 def test_the_graph_draws_a_sub_agents_call_in_the_process_that_has_recorded_it():

@@ -91,14 +91,16 @@ def test_text_shows_what_was_replayed_what_ran_again_and_the_fence():
         2.1       get_invoice() → "ok"                   ● ran             ┃ ↺ from the journal  38 ms
         2.2       refund(order=42, cents=5900) [unsafe]  ✕ interrupted     ┃ ? outcome unknown
                     may have happened: not run again
+        2.3       write_receipt()                        ✕ interrupted     ┃
                   fence at record 12                     fenced            ┃ took over
-        2.3       write_receipt() → "ok"                 ✕ interrupted     ┃ ↻ ran again         41 ms""")
+                    process 1 may have run safe work that left no record
+        2.3       write_receipt() → "ok"                                   ┃ ↻ ran again         41 ms""")
 
 
 def test_html_says_the_same_without_its_styles():
     heading, *rows = cells(build(recovered().records).to_html())
     assert heading == ["position", "call", "process 1 lost", "fence process 2", "time"]
-    assert [row[:4] for row in rows[3:7]] == [
+    assert [row[:4] for row in rows[3:8]] == [
         ["2.1", 'get_invoice() → "ok"', "● ran", "↺ from the journal"],
         [
             "2.2",
@@ -106,8 +108,9 @@ def test_html_says_the_same_without_its_styles():
             "✕ interrupted",
             "? outcome unknown",
         ],
-        ["", "fence at record 12", "fenced", "took over"],
-        ["2.3", 'write_receipt() → "ok"', "✕ interrupted", "↻ ran again"],
+        ["2.3", "write_receipt()", "✕ interrupted", ""],
+        ["", "fence at record 12process 1 may have run safe work that left no record", "fenced", "took over"],
+        ["2.3", 'write_receipt() → "ok"', "↻ ran again", ""],
     ]
 
 
