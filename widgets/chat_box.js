@@ -1,6 +1,6 @@
 // The message box, and the queue of unread messages.
 
-import { bdi, make, unsent } from "./dom.js";
+import { bdi, isEnter, make, unsent } from "./dom.js";
 
 const newRequest = () => `chat-${Date.now().toString(36)}-${Math.random().toString(36).slice(2, 12)}`;
 
@@ -74,7 +74,7 @@ export class Box {
 
   /** @param {KeyboardEvent} event */
   key(event) {
-    if (event.key === "Enter" && !event.shiftKey && !event.isComposing && this.box?.mode) {
+    if (isEnter(event) && !event.shiftKey && this.box?.mode) {
       event.preventDefault();
       this.say(this.box.mode);
     } else if (event.key === "Escape") this.field.blur();

@@ -138,5 +138,10 @@ export const viewName = () => `v${(views += 1)}-${Math.random().toString(36).sli
 /** @param {Event} event */
 export const targetOf = (event) => /** @type {HTMLElement} */ (event.target);
 
+// Whether a key is Enter, other than the one that confirms a word in an input method, as for Japanese. Safari ends the
+// composition before it reports that key, so only the code 229 tells it apart there.
+/** @param {KeyboardEvent} event */
+export const isEnter = (event) => event.key === "Enter" && !event.isComposing && event.keyCode !== 229;
+
 // Unsent text. It is stored on the window, so that it survives when a view's cell is run again.
 export const unsent = () => (window[Symbol.for("agentbook.unsent")] ??= new Map());

@@ -1,6 +1,6 @@
 // The page's form that starts a run.
 
-import { make, unsent } from "./dom.js";
+import { isEnter, make, unsent } from "./dom.js";
 import { request } from "./page_client.js";
 
 const random = () =>
@@ -54,7 +54,7 @@ export class StartForm {
       this.start();
     });
     this.input.addEventListener("keydown", (event) => {
-      if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
+      if (!isEnter(event) || event.shiftKey) return;
       event.preventDefault();
       this.form.requestSubmit();
     });

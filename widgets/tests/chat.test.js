@@ -289,6 +289,7 @@ test("shift enter and a word that is being composed send nothing", () => {
   const field = write(el, "one");
   assert.equal(press(field, "Enter", { shiftKey: true }).defaultPrevented, false);
   press(field, "Enter", { isComposing: true });
+  press(field, "Enter", { keyCode: 229 }); // Safari
   assert.equal(model.last("say"), undefined);
 });
 
