@@ -749,7 +749,6 @@ class Fenced(Settled):
         by: The new holder, for example ``kernel 4188``.
         seq: The sequence number of the record that fenced this worker.
         timestamp: The time of that record (RFC 3339).
-        refused: A description of the refused action, if that action was not a write. Otherwise empty.
     """
 
     def __init__(self, run: str, by: str, seq: int, timestamp: str) -> None:
@@ -758,7 +757,6 @@ class Fenced(Settled):
         self.by = by
         self.seq = seq
         self.timestamp = timestamp
-        self.refused = ""
 
 
 class Stale(Settled):

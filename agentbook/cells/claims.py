@@ -22,7 +22,7 @@ from agentbook.agents.worker.turn_task import TurnTask
 from agentbook.agents.worker.usage_tally import Tally
 from agentbook.base import codec
 from agentbook.base.concurrency import nap
-from agentbook.base.errors import CancelSignal, HeldElsewhere, JournalUnavailable, RunEnded, Signal, Stale
+from agentbook.base.errors import CancelSignal, Fenced, HeldElsewhere, JournalUnavailable, RunEnded, Signal, Stale
 from agentbook.base.failpoints import failpoint
 from agentbook.base.ids import CELL_CODE, check_run_id, new_claim_id
 from agentbook.base.settings import Settings
@@ -43,7 +43,7 @@ from agentbook.durable.runs.answers import AnswersFromInputs
 from agentbook.durable.runs.control import refuse_suspended
 from agentbook.durable.runs.dispatching import ensure
 from agentbook.durable.runs.idempotent_start import attachable, refuse_leftover_journal
-from agentbook.durable.runs.liveness import Holder, living_holder, superseded
+from agentbook.durable.runs.liveness import Holder, announce_fenced, living_holder, superseded
 from agentbook.durable.runs.snapshots import CELL_TYPE, MAIN_STEP, Origin, RunSnapshot, StepSnapshot
 from agentbook.durable.runs.storage import Versioned
 from agentbook.durable.runs.timers import now_of
@@ -118,6 +118,7 @@ class HeldCell:
         self.runtime = runtime
         self.signal: Signal | None = None
         self.finished = False
+        self._has_announced_fence = False
         self._journal = journal
         self._since = timestamp(journal.writer.clock.now())
         self._ending = asyncio.Lock()
@@ -150,8 +151,19 @@ class HeldCell:
             if self.signal is not None:
                 raise self.signal from None
             raise
+        except Fenced:
+            self._calls.discard(task)  # or the watcher, which finds the fence too, could cancel the notice
+            await self._announce_fenced()
+            raise
         finally:
             self._calls.discard(task)
+
+    async def _announce_fenced(self) -> None:
+        if self._has_announced_fence:
+            return
+        self._has_announced_fence = True
+        worker = self.turn.task.request.worker
+        await announce_fenced(self.turn.connection, self.run, worker, self._journal.writer.claim, self.turn.writers())
 
     async def complete(self, output: object) -> None:
         async with self._ending:
@@ -256,6 +268,8 @@ class HeldCell:
         await self.runtime.cancel()
         for task in list(self._calls):
             task.cancel()
+        if isinstance(signal, Fenced):
+            await self._announce_fenced()
         if isinstance(signal, CancelSignal) and self.turn.sub_agents is not None:
             await self.turn.sub_agents.close_interrupted_calls()
 

@@ -10,6 +10,7 @@ from pydantic import JsonValue
 from agentbook.base.ids import first_try
 from agentbook.durable.journal.records import Redactions
 from agentbook.durable.runs.drivers import Driver, driver_of
+from agentbook.durable.runs.liveness import CallOutcome, FencedNotice, TailConflict
 from agentbook.durable.runs.snapshots import Fork, RunSnapshot, Status, StepSnapshot
 
 
@@ -20,6 +21,12 @@ class RefusedWrite:
     claim: str
     what: str
     after: int | None = None
+    outcome: CallOutcome | None = None
+    conflict: TailConflict | None = None
+
+    @classmethod
+    def of(cls, notice: FencedNotice) -> RefusedWrite:
+        return cls(notice.claim, notice.what, notice.after, notice.outcome, notice.conflict)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -38,7 +38,8 @@ def test_two_holders_of_one_run_and_the_fence_refuses_what_the_first_one_writes(
         assert pair.wake() == "the result of refund"
     assert Ledger(tmp_path / "ledger").count("refund") == 1
     assert pair.run.timeline.rows()[-1].label == "woke up with the result of refund"
-    assert pair.run.timeline.rows()[-1].notes == []
+    outcome, reason, _ = (note.text for note in pair.run.timeline.rows()[-1].notes)
+    assert (outcome, reason) == ("the call returned", "expected record 8, found 19")
     assert pair.run.check()
 
 

@@ -297,7 +297,7 @@ class FreezingWorld(World):
     async def send(self, subject="", data=b"", **_):
         if subject == self.names.refused(RUN):
             notice = FencedNotice.model_validate_json(data)
-            self.refused.append(RefusedWrite(notice.claim, notice.what, notice.after))
+            self.refused.append(RefusedWrite.of(notice))
             current.get().meet_fence()
 
     async def request(self, *_):

@@ -62,7 +62,7 @@ class FencedHolders:
             notice = FencedNotice.model_validate_json(message.data)
         except ValidationError:
             return
-        refused = views.run_facts.RefusedWrite(notice.claim, notice.what, notice.after)
+        refused = views.run_facts.RefusedWrite.of(notice)
         self._refused.setdefault(notice.run, {})[notice.claim] = refused
         if len(self._refused) > _RUNS:
             del self._refused[next(iter(self._refused))]

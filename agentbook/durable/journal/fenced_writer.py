@@ -120,6 +120,7 @@ class _Pending:
         n: its number within the claim.
         read: the record as a replay will read it, including its large values.
         what: its description, for error messages.
+        found: the sequence of another writer's record at the tail, once the server has refused this one.
     """
 
     record: Record | RecordDraft[Record]
@@ -128,6 +129,17 @@ class _Pending:
     read: Record
     what: str
     ttl: str | None
+    found: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Unwritten:
+    """A record that was sent with the tail `expected`, and is not confirmed. The rest is as in `_Pending`."""
+
+    record: Record
+    what: str
+    expected: int
+    found: int | None
 
 
 class TailMoved(Exception):
@@ -326,6 +338,7 @@ class Writer:
         # Only the claim id tells this writer from its successor, which has the same run, turn and attempt.
         if (tail.claim, tail.n) == (self.claim, pending.n):
             return tail.seq
+        pending.found = tail.seq
         raise TailMoved
 
     async def _newer_tail(self) -> Record | None:
@@ -361,9 +374,12 @@ class Writer:
         return self._next_number - 1
 
     @property
-    def unwritten(self) -> str:
-        """The description of the record that is sent but not confirmed, or an empty string."""
-        return "" if self._pending is None else self._pending.what
+    def unwritten(self) -> Unwritten | None:
+        """The record that is sent but not confirmed. A fenced writer keeps the one that the server has refused."""
+        pending = self._pending
+        if pending is None:
+            return None
+        return Unwritten(pending.read, pending.what, self.tail, pending.found)
 
     @property
     def has_unsaved_outcomes(self) -> bool:
@@ -528,7 +544,7 @@ class Writer:
                 if await self._newer_tail() is not None:
                     raise TailMoved
             except TailMoved:
-                raise self.end(await self.fenced_signal("a request to the model")) from None
+                raise self.end(await self.fenced_signal()) from None
 
     async def flush(self) -> None:
         """Flush queued values and any append that a cancelled caller left unconfirmed. Raises as `append` does."""
@@ -597,16 +613,8 @@ class Writer:
             )
         return error
 
-    async def fenced_signal(self, refused: str = "") -> Signal:
-        """Return a `Fenced` signal that names the first fencing record after this writer's tail.
-
-        `refused` is the action that the fence prevents, if it is not an append.
-        """
-        signal = await self._find_fence()
-        signal.refused = refused
-        return signal
-
-    async def _find_fence(self) -> Fenced:
+    async def fenced_signal(self) -> Fenced:
+        """Return a `Fenced` signal that names the first fencing record after this writer's tail."""
         tail = await self._connection.last(JOURNAL, self._subject)
         if tail is None:
             return Fenced(self.place.run, "a newer claim", 0, "unknown")

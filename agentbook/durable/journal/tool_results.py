@@ -167,7 +167,7 @@ async def append_result(writer: Writer, result: ToolResult | RecordDraft[ToolRes
             )
         else:
             fields["error"] = error_info(error)
-        return await writer.append(ToolResult.model_validate(fields))
+        return await writer.append(ToolResult.model_validate(fields), what=f"the result of {name}")
 
 
 def shortened(text: str) -> str:

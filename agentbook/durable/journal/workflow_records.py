@@ -81,6 +81,7 @@ class NamedRecords:
     async def _append_intent(self, name: str, metadata: Metadata, saga: str | None, before: Before) -> StepAttempt:
         record = await self.writer.append(
             draft(StepAttempt, {"name": name, "replay": "unsafe", **metadata, **_present(saga=saga)}),
+            what=f"the input of step {name}",
             before=before,
         )
         failpoint("after_step_attempt", record.iteration, name)
@@ -128,7 +129,7 @@ class NamedRecords:
             metadata: further fields of the record, such as the call's description if no intent holds it.
         """
         fields = _present(name=name, error=error_info(error), outcome=outcome, raised=raised) | {**(metadata or {})}
-        return await self.writer.append(StepError.model_validate(fields))
+        return await self.writer.append(StepError.model_validate(fields), what=f"the error of step {name}")
 
     async def store_resolution(self, of: int, *, happened: bool, value: JsonValue, by: str) -> Resolution:
         """Record a reconciler's resolution of the call whose intent has the sequence `of`."""
@@ -248,7 +249,8 @@ class NamedRecords:
         """Record the success or error of a compensation. `of` is the sequence of the record that started the call."""
         failure = None if error is None else error_info(error)
         fields = _present(of=of, error=failure, partial=partial or None, skipped=skipped or None)
-        return await self.writer.append(SagaCompensated.model_validate({**fields, "started_after": started_after}))
+        record = SagaCompensated.model_validate({**fields, "started_after": started_after})
+        return await self.writer.append(record, what="the result of a compensation")
 
 
 def _present(**fields: object) -> dict[str, object]:

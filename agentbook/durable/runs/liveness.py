@@ -7,6 +7,7 @@ The reply only avoids an ack wait for a dead holder, and avoids fencing a live o
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Literal
 
@@ -15,8 +16,26 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from agentbook.base import codec
 from agentbook.base.errors import CancelSignal, JournalUnavailable, Signal, Stale
 from agentbook.durable.calls.positional.claiming import JournalRequest
-from agentbook.durable.journal.fenced_writer import SERVER
-from agentbook.durable.journal.records import FENCING, Claim, Commit, Pause, decode
+from agentbook.durable.journal.fenced_writer import SERVER, Writer
+from agentbook.durable.journal.records import (
+    FENCING,
+    Claim,
+    Commit,
+    FailedRequest,
+    Interruption,
+    ModelResponse,
+    Pause,
+    Record,
+    SagaCompensated,
+    StepAttempt,
+    StepError,
+    StepStarted,
+    StepValue,
+    ToolIntent,
+    ToolResult,
+    decode,
+)
+from agentbook.durable.runs.consumer import SERVER_ERRORS
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.refusals import ShortRead, Stored
@@ -57,6 +76,39 @@ class Holder(_Notice):
     dispatch: int = 0
 
 
+class CallOutcome(_Notice):
+    """What a refused record would have said about its call. `detail` is the error's type, or why nobody knows."""
+
+    kind: Literal["not started", "returned", "raised", "unknown"]
+    detail: str = ""
+
+    @classmethod
+    def of(cls, record: Record) -> CallOutcome | None:
+        """Return None for a record that reports no execution, such as a commit."""
+        match record:
+            case ToolResult(reused=int()) | SagaCompensated(skipped=True) | FailedRequest(stopped=True):
+                return None
+            case ToolIntent() | StepAttempt() | StepStarted():
+                return cls(kind="not started")
+            case ToolResult(interrupted=Interruption(returned=True)) | StepError(returned=True):
+                return cls(kind="returned")
+            case ToolResult(interrupted=Interruption(cause=cause)):
+                return cls(kind="unknown", detail=cause)
+            case ToolResult() | StepError() | FailedRequest() | SagaCompensated() if record.error:
+                return cls(kind="raised", detail=record.error.type)
+            case ToolResult() | StepValue() | ModelResponse() | SagaCompensated():
+                return cls(kind="returned")
+            case _:
+                return None
+
+
+class TailConflict(_Notice):
+    """Why the server has refused a write: the tail of its journal had the sequence `found`, and not `expected`."""
+
+    expected: int
+    found: int
+
+
 class FencedNotice(_Notice):
     """Published by a holder that discovers it has been fenced.
 
@@ -65,6 +117,7 @@ class FencedNotice(_Notice):
         claim: the id of the fenced claim.
         what: the rejected write, or "" if the holder was not writing.
         after: the last sequence of the journal stream at that moment, or None if it is unknown.
+        conflict: None if the holder has learned of the fence in another way, such as by its heartbeat.
     """
 
     run: str
@@ -72,6 +125,31 @@ class FencedNotice(_Notice):
     claim: str
     what: str
     after: int | None = None
+    outcome: CallOutcome | None = None
+    conflict: TailConflict | None = None
+
+
+async def announce_fenced(connection: Connection, run: str, worker: str, claim: str, writers: list[Writer]) -> None:
+    """Tell the open books that a holder was fenced. The journal cannot show that, since the holder cannot write.
+
+    `writers` are the holder's, with those of its sub-agents.
+    """
+    what = ""
+    outcome = conflict = after = None
+    unconfirmed = [writer.unwritten for writer in writers if writer.unwritten]
+    write = max(unconfirmed, key=lambda write: write.found is not None, default=None)
+    if write is not None:
+        what = writers[0].redactor.text(write.what)
+        outcome = CallOutcome.of(write.record)
+        if write.found is not None:
+            conflict = TailConflict(expected=write.expected, found=write.found)
+    with suppress(*SERVER_ERRORS):
+        state = await connection.state(JOURNAL)  # the successor may be writing to a sub-agent's journal
+        after = state["last_seq"]
+    notice = FencedNotice(
+        run=run, worker=worker, claim=claim, what=what, after=after, outcome=outcome, conflict=conflict
+    )
+    await connection.send(connection.names.refused(run), notice.encode())
 
 
 class Superseded(_Notice):

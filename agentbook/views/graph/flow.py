@@ -101,6 +101,8 @@ def flow_of(timeline: Timeline) -> Flow:
     parts: list[TenureItems] = []
     for tenure in tenures:
         fence = _fence(tenure.handover, root) if tenure.handover else None
+        if fence and fence.tone == "fence" and parts:
+            fence.details = _still_running(parts[-1].items)
         noun = "process" if len(tenure.processes) == 1 else "processes"
         frame = f"{noun} {words.spans(tenure.processes)}" if has_frames else ""
         parts.append(
@@ -173,9 +175,12 @@ class _ItemReader:
         refused = next(refused for refused in self._timelines[moment.history].facts.refused if refused.claim == claim)
         process = moment.history.process_of(claim)
         assert process is not None, "the story has only the refusals of known claims"
-        what, state = words.refusal(refused.what)
-        item = Item("refusal", f"process {process.number} {what}", moment.place, moment.place)
-        item.mark(state, "bad")
+        said = words.refusal(refused, moment.history)
+        item = Item("refusal", f"process {process.number} {said.label}", moment.place, moment.place)
+        if said.outcome:
+            item.mark(said.outcome, "bad")
+        item.mark(said.verdict, "bad")
+        item.details = [words.UNRECORDED]
         return item
 
 
@@ -244,6 +249,13 @@ def _fence(handover: Handover, history: History) -> Item:
     elif not handover.is_takeover:
         item.mark(f"process {handover.after.number} claimed again", "fence")
     return item
+
+
+def _still_running(fenced: list[Item]) -> list[str]:
+    """Name the calls that were in flight at a fence. It stops only writes, and a lost process need not be dead."""
+    calls = [item for item in with_inner(fenced) if item.end == math.inf and item.kind in ("model", "tool", "step")]
+    names = [item.name for item in calls if not (item.call and item.call.child)]
+    return [f"{words.counted(names, _LISTED_NAMES)} may still be running"] if names else []
 
 
 def _mark_fork_point(parts: list[TenureItems], original: str) -> None:

@@ -223,9 +223,11 @@ def _remark(line: Line) -> Row:
 
 def _refused(line: Line) -> Row:
     refused = next(refused for refused in line.timeline.facts.refused if refused.claim == line.event.claim)
+    said = words.refusal(refused, line.timeline.history)
     notes = [Mark("it is unknown when this happened")] if refused.after is None else []
-    label, state = words.refusal(refused.what)
-    return Row(label, cells=_own_cell(line, Mark(state, "bad")), notes=notes)
+    notes += [Mark(text, "bad") for text in (said.outcome, said.reason) if text]
+    notes.append(Mark(words.UNRECORDED))
+    return Row(said.label, cells=_own_cell(line, Mark(said.state, "bad")), notes=notes)
 
 
 def _own_cell(line: Line, mark: Mark) -> dict[int, Mark]:

@@ -130,7 +130,8 @@ def test_a_refused_write_is_in_the_column_of_the_lost_process():
     facts = RunFacts(refused=(RefusedWrite(records[5].claim, "the result of refund", records[-1].seq),))
     heading, *_, refusal = cells(build(records, facts).to_html())
     assert heading[2] == "process 1 lost"
-    assert refusal[1:4] == ["woke up with the result of refund", "⊘ write refused", ""]
+    assert refusal[1].startswith("woke up with the result of refund")
+    assert refusal[2:4] == ["⊘ write refused", ""]
 
 
 def test_a_refused_write_whose_place_is_unknown_comes_last_and_says_so():
