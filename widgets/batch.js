@@ -26,6 +26,9 @@ class BatchCard {
     this.sample = make("div", { class: "ab-averages" });
     this.tablePane = make("div", { role: "tabpanel", "aria-label": "Table" }, this.summary, this.table.root);
     this.graphPane = make("div", { role: "tabpanel", "aria-label": "Graph" }, this.sample);
+    this.footer = new Footer(model, (message, done) =>
+      this.channel.send(message, (reply) => done(reply.message, reply)),
+    );
     const tabs = new Tabs("Views of the batch", (name) => this.showTab(name));
     tabs.show([
       ["table", "Table"],
@@ -34,10 +37,6 @@ class BatchCard {
     tabs.select("table");
     const top = make("div", { class: "ab-top" }, this.head, this.tries, tabs.root);
     this.root = make("div", { class: "agentbook-run ab-batch", role: "group" });
-    this.footer = new Footer(model, (message, done) =>
-      this.channel.send(message, (reply) => done(reply.message, reply)),
-    );
-    this.footer.root.hidden = this.footer.button.hidden;
     this.root.append(top, this.progress, this.tablePane, this.graphPane, this.footer.root);
     el.append(this.root);
 
@@ -90,9 +89,13 @@ class BatchCard {
   showTab(name) {
     this.tablePane.hidden = name !== "table";
     this.graphPane.hidden = name !== "graph";
+    this.graph?.hide();
+    this.footer.offer();
+    this.footer.root.hidden = this.footer.button.hidden && name !== "graph";
     if (name !== "graph") return;
     if (!this.graph || !this.progress.hidden) this.requestGraph();
-    if (!this.graph) this.graph = new GraphTab({}, this.graphPane);
+    if (!this.graph) this.graph = new GraphTab({ footer: this.footer }, this.graphPane);
+    this.graph.show();
   }
 
   requestGraph() {

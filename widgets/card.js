@@ -81,7 +81,7 @@ export class Card {
     const copy = copyButton("the run's id", () => this.run);
     const identity = make("span", {}, this.runId, " ", copy);
     this.footer = new Footer(this.model, send, [identity, this.tries.menuItem, this.cancel]);
-    return [this.log.root, this.tries.effects, this.box.root, this.footer.root];
+    return [this.log.root, this.tries.effects, this.box.root];
   }
 
   /** @param {string} name */
@@ -91,9 +91,12 @@ export class Card {
     this.fit();
     this.slider?.setPlaying(false);
     if (name !== "graph") this.parts.get("graph")?.hide();
-    if (name === "chat" || !this.ready) return;
-    if (!this.parts.has(name)) this.mount(name, name === "graph" ? GraphTab : TimelineTab, this.panes.get(name));
-    this.parts.get(name).show();
+    const pane = this.panes.get(name);
+    const isMissing = name !== "chat" && this.ready && !this.parts.has(name);
+    if (isMissing) this.mount(name, name === "graph" ? GraphTab : TimelineTab, pane);
+    this.footer.offer();
+    if (name !== "timeline") pane.append(this.footer.root); // the timeline ends with the slider and the run's state
+    this.parts.get(name)?.show();
   }
 
   // While a run works or asks, its card fits the window. A finished answer grows with the page instead.
@@ -123,6 +126,7 @@ export class Card {
       },
       openCall: (position) => this.drawer.open(position),
       slider: this.slider,
+      footer: this.footer,
     };
     this.parts.set(part, new View(host, element));
   }
@@ -290,7 +294,6 @@ export class Card {
     this.run = run;
     this.frame = undefined;
     this.runId.textContent = run;
-    this.footer.show(false);
     this.asks.run = run;
     this.box.of(run);
     this.log.open([], 0, []);

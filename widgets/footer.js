@@ -12,22 +12,29 @@ export class Footer {
   /** @param {ab.Model<ab.Message>} model @param {ab.Send} send @param {HTMLElement[]} items */
   constructor(model, send, items = []) {
     this.send = send;
-    this.totals = make("span");
+    this.totals = make("span", { class: "ab-totals" });
+    this.controls = make("span", { class: "ab-controls" });
     this.notice = make("div", { role: "status" });
     this.export = make("button", { type: "button", class: "ab-export", onclick: () => this.download() }, "Export…");
-    const offered = model.get?.("may")?.includes("run") ? [...items, this.export] : items;
-    this.menu = make("div", { class: "ab-menu", role: "group", "aria-label": "Menu" }, ...offered);
-    this.button = make(
-      "button",
-      { type: "button", hidden: offered.length === 0, onclick: () => this.show(Boolean(this.menu.hidden)) },
-      "Menu",
-    );
-    this.root = make("div", { class: "ab-bar ab-foot" }, this.totals, this.button, this.menu, this.notice);
+    this.items = model.get?.("may")?.includes("run") ? [...items, this.export] : items;
+    this.menu = make("div", { class: "ab-menu", role: "group", "aria-label": "Menu" });
+    this.button = make("button", { type: "button", onclick: () => this.show(Boolean(this.menu.hidden)) }, "Menu");
+    this.root = make("div", { class: "ab-bar ab-foot" }, this.totals, this.controls, this.button);
+    this.root.append(this.menu, this.notice);
     this.root.addEventListener("keydown", (event) => {
       if (event.key !== "Escape") return;
       this.show(false);
       this.button.focus();
     });
+    this.offer();
+  }
+
+  // Show what the visible tab adds: `controls` in the footer's row, and `items` at the start of the menu.
+  /** @param {HTMLElement[]} controls @param {HTMLElement[]} items */
+  offer(controls = [], items = []) {
+    this.controls.replaceChildren(...controls);
+    this.menu.replaceChildren(...items, ...this.items);
+    this.button.hidden = this.menu.childElementCount === 0;
     this.show(false);
   }
 
@@ -39,6 +46,12 @@ export class Footer {
     if (isOpen) this.menu.scrollIntoView?.({ block: "nearest" });
   }
 
+  /** @param {string} text */
+  say(text) {
+    this.notice.className = "";
+    this.notice.textContent = text;
+  }
+
   // Every view of the card gets the progress, but only one has asked for the file.
   /** @param {string} text */
   showProgress(text) {
@@ -48,8 +61,7 @@ export class Footer {
   download() {
     if (this.export.ariaDisabled === "true") return;
     this.export.ariaDisabled = "true"; // `disabled` would take the keyboard's focus away
-    this.notice.className = "";
-    this.notice.textContent = "⋯ Exporting. A running cell may delay it.";
+    this.say("⋯ Exporting. A running cell may delay it.");
     this.send({ type: "export" }, (error, reply) => {
       this.export.ariaDisabled = "false";
       this.notice.className = error ? "ab-bad" : "";

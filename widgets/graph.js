@@ -27,9 +27,18 @@ export class GraphTab {
     this.drawing.addEventListener("keydown", (event) => this.onKey(event));
     this.switches = ["Calls", "Folded"].map((name) => graphButton(name, () => this.choose(name)));
     this.switcher = make("span", { class: "ab-tabs", role: "group", "aria-label": "Form of the graph" });
-    this.notice = make("span", { class: "ab-push ab-quiet", role: "status" }, "Drawing the graph…");
-    this.bar = make("div", { class: "ab-bar" }, this.switcher, this.notice);
-    this.root = make("div", { class: "ab-graph" }, this.drawing, this.bar);
+    this.switcher.append(...this.switches);
+    this.savers = [
+      graphButton("Save SVG", () => this.save(this.shown.svg, "graph.svg")),
+      graphButton("Save PNG", () => this.savePng()),
+    ];
+    this.exports = [
+      graphButton("Copy Mermaid", () => this.copy(this.shown.mermaid, "graph.mmd")),
+      graphButton("Copy DOT", () => this.copy(this.shown.dot, "graph.dot")),
+      ...this.savers,
+    ];
+    this.notice = make("div", { class: "ab-graph-notice ab-quiet", role: "status" }, "Drawing the graph…");
+    this.root = make("div", { class: "ab-graph" }, this.drawing, this.notice);
     element.append(this.root);
   }
 
@@ -39,16 +48,17 @@ export class GraphTab {
   }
 
   show() {
-    if (this.isShown) return;
-    this.isShown = true;
-    this.followedTo = undefined;
-    if (!this.present || this.slider) this.host.send({ type: "snapshot" });
-    this.takeSlider();
+    if (!this.isShown) {
+      this.isShown = true;
+      this.followedTo = undefined;
+      if (!this.present || this.slider) this.host.send?.({ type: "snapshot" });
+    }
+    this.offerControls();
   }
 
   // The server draws nothing for a hidden tab.
   hide() {
-    if (this.isShown && (!this.present || this.slider)) this.host.send({ type: "hide" });
+    if (this.isShown && (!this.present || this.slider)) this.host.send?.({ type: "hide" });
     this.isShown = false;
   }
 
@@ -57,10 +67,14 @@ export class GraphTab {
     this.root.remove();
   }
 
-  takeSlider() {
-    if (!this.isShown || !this.slider) return;
-    this.drawing.after(this.slider.attach(this));
-    this.moveTo(this.slider.record);
+  // The controls share the row of the card's footer, which leaves the height to the drawing.
+  offerControls() {
+    if (!this.isShown || !this.present) return;
+    /** @type {HTMLElement[]} */
+    const controls = this.slider ? [this.slider.attach(this)] : [];
+    if (this.present.forms.length > 1) controls.push(this.switcher);
+    this.host.footer.offer(controls, this.exports);
+    if (this.slider) this.moveTo(this.slider.record);
   }
 
   /** @param {ab.Graph | ab.Failure} message */
@@ -82,9 +96,8 @@ export class GraphTab {
     this.present = message;
     this.chosen ??= message.forms[0].name;
     this.slider?.extend(message.records);
-    if (isFirst) this.addButtons();
     if (isFirst || this.slider?.record === undefined) this.draw(message);
-    if (isFirst) this.takeSlider();
+    if (isFirst) this.offerControls();
   }
 
   /** @param {ab.Graph} message */
@@ -93,7 +106,7 @@ export class GraphTab {
     if (record === undefined || !this.isShown) return;
     const isChosenForm = message.forms[0].name === this.chosen;
     if (isChosenForm) this.draw(message);
-    if (isChosenForm && asked.record === record) this.slider.playNext();
+    if (isChosenForm && asked.record === record) this.slider.playNext(message, this.shown.dot);
     else this.moveTo(record);
   }
 
@@ -110,19 +123,6 @@ export class GraphTab {
     if (this.pending) return;
     this.pending = { id: viewName(), record, folded: this.chosen === "Folded" };
     this.host.send({ type: "graph", ...this.pending });
-  }
-
-  addButtons() {
-    if (this.present.forms.length > 1) this.switcher.append(...this.switches);
-    this.savers = [
-      graphButton("Save SVG", () => this.save(this.shown.svg, "graph.svg")),
-      graphButton("Save PNG", () => this.savePng()),
-    ];
-    this.bar.append(
-      graphButton("Copy Mermaid", () => this.copy(this.shown.mermaid, "graph.mmd")),
-      graphButton("Copy DOT", () => this.copy(this.shown.dot, "graph.dot")),
-      ...this.savers,
-    );
   }
 
   choose(name) {
@@ -208,11 +208,11 @@ export class GraphTab {
   async copy(text, filename) {
     try {
       await window.navigator.clipboard.writeText(text);
-      this.notice.textContent = "Copied.";
+      this.host.footer.say("Copied.");
     } catch {
       // A page without HTTPS has no clipboard, and a notebook's frame may be denied it.
       this.save(text, filename);
-      this.notice.textContent = `The clipboard is unavailable. Saved as ${filename}.`;
+      this.host.footer.say(`The clipboard is unavailable. Saved as ${filename}.`);
     }
   }
 

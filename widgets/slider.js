@@ -2,7 +2,8 @@
 
 import { make } from "./dom.js";
 
-const PLAY_INTERVAL = 600; // milliseconds for each record
+const PLAY_INTERVAL = 600; // milliseconds for each record that changes the picture
+const FENCE_INTERVAL = 2400;
 
 export class Slider {
   records = 0;
@@ -80,14 +81,21 @@ export class Slider {
   setPlaying(isPlaying) {
     window.clearTimeout(this.timer);
     this.isPlaying = isPlaying;
+    this.played = undefined;
     this.player.textContent = isPlaying ? "❚❚" : "▶";
     this.player.setAttribute("aria-label", isPlaying ? "Pause" : "Play");
     if (isPlaying) this.moveTo((this.record ?? 0) + 1);
   }
 
-  // A tab calls this once it shows the wanted record, so that a slow kernel slows the replay and skips nothing.
-  playNext() {
+  // A tab calls this once it shows the wanted record, so that a slow kernel slows the replay and hides no change.
+  // `content` is what the tab shows there. A record that leaves it as it was takes no time.
+  /** @param {ab.Stop} stop @param {string} content */
+  playNext(stop, content) {
     window.clearTimeout(this.timer);
-    if (this.isPlaying) this.timer = window.setTimeout(() => this.moveTo(this.record + 1), PLAY_INTERVAL);
+    if (!this.isPlaying) return;
+    let interval = content === this.played ? 0 : PLAY_INTERVAL;
+    if (stop.is_fence) interval = FENCE_INTERVAL;
+    this.played = content;
+    this.timer = window.setTimeout(() => this.moveTo(this.record + 1), interval);
   }
 }

@@ -56,7 +56,7 @@ export class TimelineTab {
   onReply(message, asked) {
     this.draw(message);
     if (asked.wanted !== this.wanted) this.request();
-    else this.slider.playNext();
+    else this.slider.playNext(message, this.table.textContent + this.variables.textContent);
   }
 
   /** @param {ab.Table} message */

@@ -66,7 +66,7 @@ asking.steer("Be brief.")
 CELLS = {
     "first": "160.6",
     "asking": "Approve",
-    "%graph first": "Copy Mermaid",
+    "%graph first": "Folded",
     "from agentbook.notebook.widgets import RunCard\nRunCard(second, tab='timeline')": "refund",
     '%crash run billing "Refund it." --pause inside_tool:refund': "Paused for you",
     "_ = book.map(billing, ['Refund it.'], name='refunds')": "Done.",

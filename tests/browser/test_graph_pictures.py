@@ -58,7 +58,10 @@ www.example.com
 _MOUNT = """(message) => {
   window.opened = [];
   cell.replaceChildren();
-  window.tab = new GraphTab({ slider: new Slider(), openCall: (position) => opened.push(position) }, cell);
+  const footer = new Footer({});
+  window.tab = new GraphTab({ slider: new Slider(), footer, openCall: (position) => opened.push(position) }, cell);
+  cell.append(footer.root);
+  tab.show();
   tab.receive(message);
 }"""
 _MERMAID = """async (text) => {
@@ -84,7 +87,7 @@ def page(browser):
     page.goto("http://localhost/")
     page.add_script_tag(path=ROOT / "widgets/node_modules/mermaid/dist/mermaid.min.js")
     page.add_script_tag(path=ROOT / "widgets/node_modules/axe-core/axe.min.js")
-    for module, name in (("graph.js", "GraphTab"), ("slider.js", "Slider")):
+    for module, name in (("graph.js", "GraphTab"), ("slider.js", "Slider"), ("footer.js", "Footer")):
         page.add_script_tag(content=f"{{ {widget_sources.module(module)}; window.{name} = {name}; }}")
     yield page
     page.close()
@@ -154,10 +157,11 @@ def test_the_tab_opens_calls_switches_form_and_exports(page, shoot, theme):
     assert page.evaluate("async () => (await axe.run(cell)).violations") == []
 
     page.get_by_role("button", name="Folded").click()
+    page.get_by_role("button", name="Menu").click()
     for button, text in (("Copy Mermaid", folded.to_mermaid()), ("Copy DOT", folded.to_dot())):
         page.evaluate("(message) => tab.receive(message)", calls.to_message(folded))  # and the chosen form
         page.get_by_role("button", name=button).click()
-        expect(page.get_by_role("status")).to_have_text("Copied.")
+        expect(page.locator(".ab-foot").get_by_role("status")).to_have_text("Copied.")
         assert page.evaluate("navigator.clipboard.readText()") == text
     with page.expect_download() as saved:
         page.get_by_role("button", name="Save SVG").click()

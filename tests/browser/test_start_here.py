@@ -59,6 +59,14 @@ def test_from_the_lab_to_a_visible_replay_takes_one_cell_and_three_clicks(lab, b
         expect(card.locator(".ab-call", has_text="refund(")).to_be_in_viewport()
         expect(bank).to_be_in_viewport()
         expect(bank).to_have_text("Bank: 1 refund, $60")
+
+        page.locator(".jp-InputArea-editor", has_text="%graph").click()
+        page.keyboard.press("Control+Enter")
+        graph = page.locator(".ab-live-card", has=page.locator(".ab-drawing > svg"))
+        graph.evaluate("(card) => card.scrollIntoView({ block: 'center' })")
+        shoot(page, "start-graph")
+        for part in (graph, graph.locator(".ab-drawing > svg")):
+            expect(part).to_be_in_viewport(ratio=0.99)
         page.evaluate("jupyterapp.shell.currentWidget.sessionContext.shutdown()")
 
 

@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { Footer } from "../footer.js";
 import { GraphTab } from "../graph.js";
 import { Slider } from "../slider.js";
 import { TimelineTab } from "../timeline.js";
@@ -16,6 +17,7 @@ function mount() {
   const opened = [];
   const host = {
     slider: new Slider(),
+    footer: new Footer({}),
     send: (message) => sent.push(message),
     openCall: (position) => opened.push(position),
   };
@@ -64,20 +66,26 @@ test("an update keeps the focus, and a row opens its call", () => {
   assert.deepEqual([shown(), opened], ["later", ["a b"]]);
 });
 
-test("playing visits each record and ends in the present", () => {
+test("playing skips a record that changes nothing, lingers at a fence, and ends in the present", () => {
   const { tab, sent, reply } = mount();
   const timers = [];
-  window.setTimeout = (callback) => timers.push(callback);
+  window.setTimeout = (fire, interval) => timers.push({ fire, interval });
+  const answer = () => {
+    const { record } = sent.at(-1);
+    const isUnchanged = record === 2 || record === 3;
+    reply({ html: table({}, isUnchanged ? 1 : record).html, is_fence: record === 5 });
+  };
   tab.slider.player.click();
-  reply();
-  for (const fire of timers) {
+  answer();
+  for (const { fire } of timers) {
     fire();
-    reply();
+    answer();
   }
   assert.deepEqual(
-    sent.slice(1).map(({ record }) => record),
-    [1, 2, 3, 4, 5, 6, 7, 8, 9, undefined],
+    timers.map(({ interval }) => interval),
+    [600, 0, 0, 600, 2400, 600, 600, 600, 600],
   );
+  assert.equal(sent.at(-1).record, undefined);
   assert.equal(tab.slider.player.getAttribute("aria-label"), "Play");
 });
 
@@ -97,11 +105,14 @@ test("the graph takes the slider over where it stands, and tells the server when
   answer();
   answer();
   assert.equal(graph.drawing.textContent, "Install Graphviz.at 6");
+  tab.host.footer.offer(); // as the card does at every click on a tab, even on the selected one
+  graph.show();
+  assert.ok(tab.host.footer.root.contains(tab.slider.root));
   graph.hide();
   tab.show();
   assert.deepEqual(
     sent.slice(2).map(({ type, record }) => `${type} ${record ?? ""}`.trim()),
-    ["snapshot", "graph 4", "graph 6", "hide", "table 6"],
+    ["snapshot", "graph 4", "graph 6", "graph 6", "hide", "table 6"],
   );
 });
 

@@ -102,7 +102,7 @@ def flow_of(timeline: Timeline) -> Flow:
     for tenure in tenures:
         fence = _fence(tenure.handover, root) if tenure.handover else None
         if fence and fence.tone == "fence" and parts:
-            fence.details = _still_running(parts[-1].items)
+            fence.details = [*_still_running(parts[-1].items), *fence.details]
         noun = "process" if len(tenure.processes) == 1 else "processes"
         frame = f"{noun} {words.spans(tenure.processes)}" if has_frames else ""
         parts.append(
@@ -248,6 +248,8 @@ def _fence(handover: Handover, history: History) -> Item:
         item.mark(f"attempt {handover.fenced.attempt} was abandoned", "fence")
     elif not handover.is_takeover:
         item.mark(f"process {handover.after.number} claimed again", "fence")
+    if handover.ended == "lost":
+        item.details = [words.unrecorded_work(handover)]
     return item
 
 

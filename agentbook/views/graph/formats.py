@@ -192,9 +192,9 @@ class Graph:
 
         font = {"fontname": "Helvetica", "fontsize": str(_FONT_SIZE), "fontcolor": _DIM}
         digraph = graphviz.Digraph(
-            graph_attr={"rankdir": self.direction, "ranksep": "0.28", "nodesep": "0.2", "pad": "0.15", **font},
-            node_attr={"margin": "0.14,0.06", "height": "0.36", **font},
-            edge_attr={"arrowsize": "0.7", **font},
+            graph_attr={"rankdir": self.direction, "ranksep": "0.16", "nodesep": "0.2", "pad": "0.06", **font},
+            node_attr={"margin": "0.14,0.03", "height": "0.28", **font},
+            edge_attr={"arrowsize": "0.55", **font},
         )
         _add_dot_members(digraph, self, None)
         arrivals = Counter(edge.target for edge in self.edges)
@@ -211,7 +211,7 @@ class Graph:
                 weight="1" if may_bend else "2",
             )
         if self.legend:
-            digraph.attr(label=_dot_label([" ", self.legend]))
+            digraph.attr(label=_dot_label([self.legend]))
         return digraph
 
     def to_dot(self) -> str:
@@ -363,19 +363,28 @@ def _pieces(line: str, width: int) -> Iterator[str]:
             yield from chop_cells(part, width)
 
 
+def _compact(node: Node) -> Sequence[str]:
+    """Return a node's lines, with its state beside its name if it has the room: a screen lacks height, not width."""
+    name, *rest = node.lines
+    if not rest or rest[0][:1].isalnum():  # without the sign of a state, nothing would separate the two
+        return node.lines
+    line = f"{name} {rest[0]}"
+    return [line, *rest[1:]] if cell_len(line) <= node.width else node.lines
+
+
 def _add_dot_members(digraph: graphviz.Digraph, graph: Graph, parent: str | None) -> None:
     for node in graph.nodes:
         if node.cluster == parent:
             paint = _PAINTS[node.tone]
             attributes = {"class": node.id, "fillcolor": paint.fill, "color": paint.line, "fontcolor": paint.text}
             attributes |= _DOT_SHAPES[node.shape]
-            label = _dot_label(_wrapped(node.lines, node.width))
+            label = _dot_label(_wrapped(_compact(node), node.width))
             digraph.node(node.id, label, penwidth="2.5" if node.unsafe else "1", **attributes)
     for cluster in graph.clusters:
         if cluster.parent == parent:
             frame = type(digraph)(f"cluster_{cluster.id}")
             style, color = ("rounded,filled", _FRAME) if cluster.is_process else ("rounded,dashed", _GRAY)
-            frame.attr(label=_dot_label([cluster.title]), labeljust="l", style=style, color=color)
+            frame.attr(label=_dot_label([cluster.title]), labeljust="l", style=style, color=color, margin="6")
             _add_dot_members(frame, graph, cluster.id)
             digraph.subgraph(frame)
 

@@ -22,6 +22,7 @@ from agentbook.views.words import plural
 
 _FOLD_ABOVE = 40
 _COLUMNS = 4
+_WIDEST_NODE = 3  # columns
 _MOST_NODES = 160  # Mermaid takes seconds for more, and refuses 500 edges
 _ROWS = (150, 74, 36, 18, 8, 2)  # the limits on the calls of one frame that are tried, until the nodes are few enough
 _MOST_NAMES = 40
@@ -82,9 +83,9 @@ def _draw_calls(flow: Flow, direction: Direction) -> Graph:
     return _Calls(direction, _ROWS[-1]).draw(flow)
 
 
-def _add_node(graph: Graph, item: Item, cluster: str | None = None, columns: int = 2) -> str:
+def _add_node(graph: Graph, item: Item, cluster: str | None, columns: int) -> str:
     """Add an item's node, and return its id. `columns` is the room that its neighbors leave it."""
-    is_wide = columns > 1 and graph.direction in ("TB", "BT")
+    span = min(columns, _WIDEST_NODE) if graph.direction in ("TB", "BT") else 1
     node = Node(
         id=f"n{len(graph.nodes)}",
         lines=tuple(label_of(item, by_name=graph.folded)),
@@ -93,7 +94,7 @@ def _add_node(graph: Graph, item: Item, cluster: str | None = None, columns: int
         unsafe=item.unsafe,
         position=item.call.position if item.call else None,
         cluster=cluster,
-        width=2 * COLUMN_WIDTH if is_wide else COLUMN_WIDTH,
+        width=span * COLUMN_WIDTH,
         recency=max(item.start, 0 if item.end == math.inf else item.end),
     )
     graph.nodes.append(node)
@@ -146,7 +147,7 @@ class _Calls:
             tails = self._items(part.items or _placeholder(part), tails, _COLUMNS, frame)
             in_flight = [tail for tail in tails if tail.source in self._in_flight]
             for refusal in part.refusals:
-                self._item(refusal, [replace(tail, tone="bad") for tail in in_flight or tails], 1, None)
+                self._item(refusal, [replace(tail, tone="bad") for tail in in_flight or tails], _WIDEST_NODE, None)
         self._item(flow.status, tails, _COLUMNS, None)
         graph.legend = _legend(graph, [flow])
         return graph
@@ -280,7 +281,8 @@ class _Folded:
         item = merged(list(chain.from_iterable(self._items[name] for name in names)))
         if len(names) == 1 and names[0].agent:
             item = replace(item, details=[*item.details, f"in {names[0].agent}"])
-        return _add_node(self._graph, item, names[0].frame, columns=1)
+        is_alone = item.kind in ("fence", "refusal") and not self._is_batch
+        return _add_node(self._graph, item, names[0].frame, columns=_WIDEST_NODE if is_alone else 1)
 
     def _groups(self) -> list[list[_Name]]:
         """Return the names of each node. Rare names share one, if their row or the whole graph is full."""

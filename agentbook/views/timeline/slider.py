@@ -112,11 +112,13 @@ class Past:
         history = self._builders[writer].history
         whose = "record" if writer == self._run else "sub-agent's record"
         counted = f"{whose} {len(history.records):,} of {len(self._records[writer]):,}"
+        handover = history.handovers[-1] if history.handovers and writer == self._run else None
         return timeline, {
             "record": number,
             "records": len(stops),
             "caption": words.joined(counted, history.records[seq].kind),
             "position": _newest_position(history.events),
+            "is_fence": handover is not None and handover.claim.seq == seq and handover.ended != "released",
         }
 
     def pages_at(self, number: int, first: int | None = None) -> Iterator[Message]:

@@ -205,7 +205,7 @@ def own_loop(model):
 
 
 @pytest.mark.parametrize("host", [own_agent, pydantic_agent, own_loop])
-def test_mistyped_model_names_are_only_in_the_timeline_once_they_are_corrected(book, provider, host):
+def test_mistyped_model_names_remain_as_failed_rows_once_they_are_corrected(book, provider, host):
     for typo in ("claude-sonet", "claude-sonnnet"):
         provider.say(*[Refusal(404, f"no {typo}")] * 9)
         run = book.start(host(f"anthropic:{typo}"), "Which month?", cell="ask")
@@ -217,8 +217,9 @@ def test_mistyped_model_names_are_only_in_the_timeline_once_they_are_corrected(b
     run = book.start(host(ANTHROPIC), "Which month?", cell="ask")
     run.wait()
 
-    assert [entry.kind for entry in run.chat.rows if not entry.is_hidden] == ["person", "model", "agent"]
-    assert "tokens" in next(entry.note for entry in run.chat.rows if entry.kind == "model" and not entry.is_hidden)
+    _, *failed, answered, answer = (entry for entry in run.chat.rows if not entry.is_hidden)
+    assert {(entry.kind, "no claude-so" in entry.error) for entry in failed} == {("model", True)}
+    assert ("tokens" in answered.note, answer.kind) == (True, "agent")
     assert for_execution(run.chat.frame, "taken_up", "", tab="chat").lead == ""
     assert "failed · " in str(book.get("ask").timeline)
     assert "successfully" not in str(run.timeline)

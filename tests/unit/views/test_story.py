@@ -199,7 +199,7 @@ def test_the_graph_draws_a_sub_agents_call_in_the_process_that_has_recorded_it()
     assert [node.label for node in of_run(tree.timeline()).nodes[1:7]] == [
         "stay · ✕ interrupted",
         "stay/1.0 model",
-        "fence at record 3",
+        "fence at record 3 · process 1 may have run unrecorded safe work",
         "stay · ✕ interrupted",
         "stay/1.0 model · ↺ from the journal",
         "stay/1.1 find() · ✕ interrupted",

@@ -93,7 +93,7 @@ def test_text_shows_what_was_replayed_what_ran_again_and_the_fence():
                     may have happened: not run again
         2.3       write_receipt()                        ✕ interrupted     ┃
                   fence at record 12                     fenced            ┃ took over
-                    process 1 may have run safe work that left no record
+                    process 1 may have run unrecorded safe work
         2.3       write_receipt() → "ok"                                   ┃ ↻ ran again         41 ms""")
 
 
@@ -109,7 +109,7 @@ def test_html_says_the_same_without_its_styles():
             "? outcome unknown",
         ],
         ["2.3", "write_receipt()", "✕ interrupted", ""],
-        ["", "fence at record 12process 1 may have run safe work that left no record", "fenced", "took over"],
+        ["", "fence at record 12process 1 may have run unrecorded safe work", "fenced", "took over"],
         ["2.3", 'write_receipt() → "ok"', "↻ ran again", ""],
     ]
 
@@ -139,6 +139,13 @@ def test_a_refused_write_whose_place_is_unknown_comes_last_and_says_so():
     timeline = build(records, RunFacts(refused=(RefusedWrite(records[5].claim, "the result of refund"),)))
     last = timeline.rows()[-1]
     assert (last.label, last.notes[0].text) == ("woke up with the result of refund", "it is unknown when this happened")
+
+
+def test_the_slider_marks_the_record_that_is_a_fence():
+    records = recovered().records
+    past = Past(build(records))
+    marked = [record for number, record in enumerate(records, 1) if past.at(number)["is_fence"]]
+    assert marked == [takeover.claim for takeover in build(records).history.takeovers]
 
 
 def test_the_slider_shows_a_refused_write_from_the_next_record_on():
