@@ -31,7 +31,7 @@ function dashboardCells(line) {
     [make("span", { class: `ab-state ab-tone-${line.tone} ab-is-${line.status}` }, line.status_label)],
     [line.answer && bdi(line.answer), !isAskedAbove && note(line.detail), note(asked)],
     [line.age],
-    [line.turns.toLocaleString("en")],
+    [line.turns?.toLocaleString("en")],
     [line.tokens?.toLocaleString("en")],
   ];
 }

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from dataclasses import asdict, replace
 from numbers import Integral
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from agentbook import views
 from agentbook.base.errors import AgentbookError, UsageError
 from agentbook.base.optional_libraries import require_pandas
+from agentbook.book.reading.figures import figures_of
 from agentbook.book.reading.live_display import LiveDisplay, live_widget
-from agentbook.book.reading.outcome import RunFigures, RunInfo, figures_of, info_now, summary
+from agentbook.book.reading.outcome import RunInfo, info_now, summary, values_of
 from agentbook.book.reading.progress import reading_progress, reporting
 from agentbook.book.run import timelines_of
 from agentbook.durable.journal.error_locations import warn
@@ -25,6 +26,7 @@ from agentbook.durable.runs.run_index import Report, RunIndex, no_report
 from agentbook.durable.runs.snapshots import RunSnapshot, batch_of
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.streams import stored_bytes
+from agentbook.views.run_facts import RunFigures
 from agentbook.views.untrusted_text import gist, visible
 from agentbook.views.words import instant, plural, still_waits
 
@@ -52,7 +54,7 @@ def _print_plain(table: RunList | WaitingList, printer: Any, _: bool) -> None:
 
 
 class RunList(list[RunInfo]):
-    """A list of runs, newest first. It displays as a table with each run's tokens.
+    """A list of runs, newest first. It displays as a table with the turns, tokens and warnings of each run's card.
 
     Attributes:
         truncated: True if older runs match too, but exceed the limit.
@@ -66,7 +68,7 @@ class RunList(list[RunInfo]):
         super().__init__(runs)
         self.truncated = truncated
         self._filtered = filtered
-        self._tokens: dict[str, int | None] = {}  # IPython renders a list twice, as HTML and as text
+        self._figures: dict[str, RunFigures] = {}  # IPython renders a list twice, as HTML and as text
         self._book = book
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -78,7 +80,7 @@ class RunList(list[RunInfo]):
         empty = views.dashboard.NO_MATCH if self._filtered else views.dashboard.NO_RUNS
         query = views.dashboard.RunQuery(empty=empty)
         table = views.dashboard.Dashboard(lines, counts=counts, query=query, note=self._truncation())
-        return _with_tokens(table, self._book, self._tokens)
+        return _with_figures(table, self._book, self._figures)
 
     def _truncation(self) -> str:
         if not self.truncated:
@@ -95,7 +97,8 @@ class RunList(list[RunInfo]):
 
         The columns are `agent`, `status`, `input`, `answer`, `turns`, `tokens`, `cost`, `seconds`, `created` and
         `cause`. The input and the answer are plain data. Tokens and cost include sub-agents, and are missing if no
-        model reported them. `seconds` is the time from the start to the end of a run, including waits.
+        model reported them. A workflow has no turns. `seconds` is the time from the start to the end of a run,
+        including waits.
 
         If the default limit of `Book.runs` has left runs out, this issues an `AgentbookWarning`.
 
@@ -110,13 +113,19 @@ class RunList(list[RunInfo]):
         import pandas as pd
 
         self._warn_if_truncated()
-        figures = _figures(self._open_book(), [info.id for info in self], values=True)
-        rows = [asdict(info) | found._asdict() for info, found in zip(self, figures, strict=True)]
+        book = self._open_book()
+        runs = [info.id for info in self]
+        figures = read_figures(book, runs)
+        values = _read_each(book, "Reading answers", values_of, runs)
+        rows: list[dict[str, object]] = []
+        for info in self:
+            counted = figures[info.id]._asdict() if info.id in figures else {"turns": None}
+            rows.append({**asdict(info), "input": None, "answer": None, **counted, **values[info.id]})
         table = pd.DataFrame(rows, columns=[*_RUN_COLUMNS, "ended"], dtype=object)
         created = pd.to_datetime(table["created"], utc=True)
         ended = pd.to_datetime(table.pop("ended"), utc=True)
         table = table.assign(created=created, seconds=(ended - created).dt.total_seconds())
-        return table.astype({"turns": "int64", "tokens": "Int64", "cost": "float64"}).set_index("id")
+        return table.astype({"turns": "Int64", "tokens": "Int64", "cost": "float64"}).set_index("id")
 
     def graph(self, *, direction: Direction = "TB") -> Graph:
         """Return the folded graph of these runs, which counts how often each path was taken. This reads their journals.
@@ -196,12 +205,22 @@ async def _infos(connection: Connection, runs: list[RunSnapshot], report: Report
     return infos
 
 
-def _figures(book: Book, runs: list[str], *, values: bool) -> list[RunFigures]:
-    figures: list[RunFigures] = []
+def read_figures(book: Book, runs: list[str]) -> dict[str, RunFigures]:
+    """Read the figures of runs from their journals, by id. An unreadable run has none."""
+    return _read_each(book, "Counting tokens", figures_of, runs)
+
+
+def _read_each(
+    book: Book,
+    activity: str,
+    read: Callable[[Connection, list[str]], Coroutine[Any, Any, dict[str, T]]],
+    runs: list[str],
+) -> dict[str, T]:
+    found: dict[str, T] = {}
     with reading_progress() as report:
-        for batch in _in_batches(report, "Counting tokens", runs):
-            figures += book.core.service.call(figures_of, book.core.connection, batch, values=values)
-    return figures
+        for batch in _in_batches(report, activity, runs):
+            found |= book.core.service.call(read, book.core.connection, batch)
+    return found
 
 
 def _in_batches(report: Report, activity: str, runs: list[T]) -> Iterator[list[T]]:
@@ -214,7 +233,7 @@ def _in_batches(report: Report, activity: str, runs: list[T]) -> Iterator[list[T
 
 def static_view(book: Book) -> dict[str, str]:
     """Render the newest runs of an open book, for a front end without widgets."""
-    return _with_tokens(book.core.service.call(_static_dashboard, book.core.connection), book, {})
+    return _with_figures(book.core.service.call(_static_dashboard, book.core.connection), book, {})
 
 
 async def _static_dashboard(connection: Connection) -> Dashboard:
@@ -225,20 +244,19 @@ async def _static_dashboard(connection: Connection) -> Dashboard:
     return replace(views.dashboard.dashboard(lines + others, _LINES), stored=await stored_bytes(connection))
 
 
-def _with_tokens(table: Dashboard, book: Book | None, tokens: dict[str, int | None]) -> dict[str, str]:
-    """Render a table of runs, and add missing counts to `tokens`. A closed or unavailable book shows no tokens."""
+def _with_figures(table: Dashboard, book: Book | None, figures: dict[str, RunFigures]) -> dict[str, str]:
+    """Render a table of runs, and add those that it reads to `figures`. A closed or unavailable book shows none."""
     if book is not None:
-        runs = [line.run for line in table.lines if not line.size and line.run not in tokens]
+        runs = [line.run for line in table.lines if not line.size and line.run not in figures]
         with contextlib.suppress(AgentbookError):
             book.core.check_open()
-            figures = _figures(book, runs, values=False)
-            tokens |= {run: spent.tokens for run, spent in zip(runs, figures, strict=True)}
-            table = replace(table, lines=tuple(replace(line, tokens=tokens.get(line.run)) for line in table.lines))
+            figures |= read_figures(book, runs)
+            table = replace(table, lines=tuple(line.with_figures(figures.get(line.run)) for line in table.lines))
     return table._repr_mimebundle_()  # pyright: ignore[reportPrivateUsage] - IPython's name for it
 
 
 def _line(info: RunInfo) -> RunLine:
-    explanation = info.cause or info.waiting_for or info.warning
+    explanation = info.cause or info.waiting_for
     detail = gist(explanation, 160) if explanation else ""
     title = visible(info.title) if info.title != info.id else None
     return views.dashboard.RunLine(
@@ -246,9 +264,9 @@ def _line(info: RunInfo) -> RunLine:
         agent=visible(info.agent or info.type),
         status=info.status,
         created=info.created,
-        turns=info.turns,
         title=title,
         detail=detail,
+        check=info.warning or "",
         status_text=info.status_text,
         batch=batch_of(dict(info.labels)),
         fork=views.dashboard.fork_note(info.fork_of),

@@ -31,6 +31,7 @@ from agentbook.cells.runtime import CellRuntime
 from agentbook.durable.calls.journal_services import JournalServices
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
+from agentbook.durable.calls.replay.code_execution import CodeExecution
 from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.calls.tool_call_types import SubmittedAnswer
 from agentbook.durable.journal.fenced_writer import Place, Writer, fenced_by
@@ -123,6 +124,7 @@ class HeldCell:
         self._since = timestamp(journal.writer.clock.now())
         self._ending = asyncio.Lock()
         self._calls: set[asyncio.Task[Any]] = set()
+        self._blocks: list[CodeExecution] = []
         self._watching = asyncio.create_task(self._watch(), name=f"cell {self.run}")
 
     @property
@@ -136,6 +138,15 @@ class HeldCell:
     @property
     def head(self) -> int:
         return self._journal.writer.fold.head or 0
+
+    @property
+    def is_idle(self) -> bool:
+        """True between two blocks: the book keeps its claim, but nothing is executing."""
+        return bool(self._blocks) and all(block.left for block in self._blocks) and not self._calls
+
+    def note_block(self, block: CodeExecution) -> None:
+        self.finished = False
+        self._blocks = [*(earlier for earlier in self._blocks if not earlier.left), block]
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
         """Await `work` as part of the run. If losing the claim cancels it, raise the `Signal` that says why."""
@@ -275,7 +286,11 @@ class HeldCell:
 
     async def _answer(self, question: Message) -> None:
         answer = Holder(
-            worker=self.turn.task.request.worker, claim=self.turn.claim.id or "", position=0, since=self._since
+            worker=self.turn.task.request.worker,
+            claim=self.turn.claim.id or "",
+            position=0,
+            since=self._since,
+            is_idle=self.is_idle,
         )
         await self.turn.connection.respond(question, answer.encode())
 

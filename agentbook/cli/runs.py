@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import nullcontext
 from datetime import datetime
 from pathlib import Path
@@ -23,7 +24,7 @@ from agentbook.book.commands import operations
 from agentbook.book.commands.effects import unsettled_keys
 from agentbook.book.commands.options import ResumeFilters, TypedApproval, TypedOutcome
 from agentbook.book.commands.typed_answers import TypedText
-from agentbook.book.listings import DEFAULT_LIMIT
+from agentbook.book.listings import DEFAULT_LIMIT, read_figures
 from agentbook.book.run import execute, next_steps
 from agentbook.book.tries import newest_try
 from agentbook.book.waiting.waiting_reasons import for_this_book
@@ -31,11 +32,15 @@ from agentbook.cli.output import BAD_NEWS, AsJson, RunId, as_json, bad_news, con
 from agentbook.durable.journal.records import Commit, Pause, Record
 from agentbook.durable.runs import storage
 from agentbook.views.graph.formats import Direction, Format
+from agentbook.views.run_facts import RunFigures
 from agentbook.views.timeline.text import legend
 from agentbook.views.untrusted_text import prose, visible, whole
-from agentbook.views.words import plural, still_waits
+from agentbook.views.words import joined, plural, still_waits
 
 Force = Annotated[bool, typer.Option("--force", help="Take the run over from a live holder, and fence it.")]
+_MOST_JOURNALS = 1000
+"""The number of newest runs whose journals a list reads, so that a list of all runs stays fast."""
+
 _MIN_CAUSE_WIDTH = 24
 """The minimum width of the cause column. With less room, the cause gets its own line."""
 
@@ -76,7 +81,8 @@ def runs(
         say(f"No runs yet{place}. Start one in a notebook or a script, or see `agentbook demo`.")
     else:
         width = console.width if console.is_terminal else None
-        for line in table(found, width, book.core.connection.clock.now()):
+        figures = read_figures(book, [info.id for info in found[:_MOST_JOURNALS]])
+        for line in table(found, width, book.core.connection.clock.now(), figures):
             say(line)
     if found.truncated:
         typer.echo(f"This list has only the newest {plural(len(found), 'run')}. For all, add --all.", err=True)
@@ -240,17 +246,20 @@ def export(
         say(f"Its cell has a newer try: {newest}")
 
 
-def table(found: list[RunInfo], width: int | None, now: datetime) -> list[str]:
+def table(found: list[RunInfo], width: int | None, now: datetime, figures: Mapping[str, RunFigures] = {}) -> list[str]:
     """Return a header and a line for each run.
 
     The wait and the cause are truncated to `width`, or moved to their own lines; the identifying columns never are. If
-    `width` is None, as for scripts, nothing is truncated and statuses are raw values.
+    `width` is None, as for scripts, nothing is truncated and statuses are raw values. Only a run with `figures`
+    shows its turns.
     """
     rows: list[tuple[str, ...]] = [("RUN", "AGENT", "STATUS", "TURNS", "AGE")]
     tails = [("WAITS", "CAUSE")]
     for info in found:
-        rows.append(_identity(info, now, raw=width is None))
-        tails.append((_line(info.waiting_for), _line(info.cause or info.warning)))
+        read = figures.get(info.id)
+        rows.append(_identity(info, read and read.turns, now, raw=width is None))
+        warning = read.warning if read else info.warning
+        tails.append((_line(info.waiting_for), joined(_line(info.cause), _line(warning))))
     widths = [max(cell_len(row[column]) for row in rows) for column in range(5)]
     waits = max(cell_len(tail[0]) for tail in tails)
     taken = sum(widths) + 2 * len(widths)
@@ -270,12 +279,12 @@ def table(found: list[RunInfo], width: int | None, now: datetime) -> list[str]:
     return lines
 
 
-def _identity(info: RunInfo, now: datetime, *, raw: bool) -> tuple[str, ...]:
+def _identity(info: RunInfo, turns: int | None, now: datetime, *, raw: bool) -> tuple[str, ...]:
     age = short_duration(now - datetime.fromisoformat(info.created))
     status = info.status
     if info.status_text and not raw:
         status = info.status_text
-    return info.id, visible(info.agent or info.type), status, str(info.turns), age
+    return info.id, visible(info.agent or info.type), status, "-" if turns is None else str(turns), age
 
 
 def _line(text: str | None) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from pydantic import JsonValue
 
@@ -37,6 +38,7 @@ class RunFacts:
         run: the run id; taken from the records if empty.
         no_holder: whether the liveness request found no holder.
         silent: whether it found a holder that did not reply, because its process or event loop is blocked.
+        is_idle: whether it found a book that holds the run, although its blocks have been left.
         cause: why the run halted, failed, was cancelled or is rolling back.
         listens: whether the run's code reads messages. An agent does; a workflow does not.
         in_cell: whether a cell or script drives the run, which then waits for answers without pausing.
@@ -51,6 +53,7 @@ class RunFacts:
     status: Status | None = None
     no_holder: bool = False
     silent: bool = False
+    is_idle: bool = False
     refused: tuple[RefusedWrite, ...] = ()
     step: StepSnapshot = field(default_factory=StepSnapshot)
     saga: bool = False
@@ -73,6 +76,22 @@ class RunFacts:
         """Return the facts for an export. A title that is the run's id loses the number of the try."""
         title = first_try(self.run) if self.title == self.run else self.title
         return replace(self, title=title, is_exported=True)
+
+
+class RunFigures(NamedTuple):
+    """What a list shows of the journals of a run and its sub-agents.
+
+    Attributes:
+        turns: None if the card shows none, as for a workflow.
+        warning: what the card adds to the status, such as ``not compensated: mail``.
+        follow_up: the serialized message that has started the latest answer. None if that is the run's input.
+    """
+
+    turns: int | None
+    tokens: int | None
+    cost: float | None
+    warning: str | None
+    follow_up: JsonValue
 
 
 def facts_of(run: RunSnapshot) -> RunFacts:

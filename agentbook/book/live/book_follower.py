@@ -17,24 +17,24 @@ from pydantic import JsonValue
 from agentbook.base.errors import AgentbookError, JournalError
 from agentbook.base.ids import root_of
 from agentbook.base.media_types import size_in_words
-from agentbook.base.usage import NO_USAGE, Usage, total_usage
 from agentbook.book import Book
 from agentbook.book.live.dashboard_runs import DashboardRuns, has_row
 from agentbook.book.live.followers import CONNECTION_SECONDS, report, trouble_of
+from agentbook.book.reading.figures import FigureReader
 from agentbook.book.reading.live_facts import asks_of
-from agentbook.book.reading.outcome import newest_answer, resting, turns_of
+from agentbook.book.reading.outcome import info_with_holder, newest_answer, resting
 from agentbook.book.reading.progress import REFRESH_SECONDS
-from agentbook.durable.journal.records import decode, paid_usage
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.children import children_in
 from agentbook.durable.runs.consumer import SERVER_ERRORS
+from agentbook.durable.runs.drivers import waits_unannounced
 from agentbook.durable.runs.run_index import IndexEntry
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.status_words import word_of
-from agentbook.jetstream.client.streams import JOURNAL, RUNS, stored_bytes
+from agentbook.jetstream.client.streams import RUNS, stored_bytes
 from agentbook.views import markdown
 from agentbook.views.chat.types import Ask
 from agentbook.views.dashboard import Dashboard, RunLine, RunQuery, dashboard, in_one_line, line_of
+from agentbook.views.run_facts import RunFigures
 
 log = logging.getLogger(__name__)
 
@@ -44,18 +44,17 @@ _ASKS_SECONDS = 2.0
 _ASKS_SHARE = 20  # rereading pending requests takes at most a twentieth of the time
 
 
-class _TokenCount(NamedTuple):
-    """A run's usage up to the record `last_seq`, counted when its snapshot had the sequence `snapshot_seq`."""
+class _Counted(NamedTuple):
+    """A run's figures, read when the newest snapshot of the run and its sub-agents had the sequence `snapshot_seq`."""
 
-    snapshot_seq: int = 0
-    last_seq: int = 0
-    usage: Usage = NO_USAGE
+    snapshot_seq: int
+    figures: RunFigures | None
 
 
 class LiveRuns:
     """Follows the runs of a book, and notifies its listeners of changes.
 
-    Tokens are counted incrementally, one run at a time, and only for the runs that are shown.
+    Turns, tokens and warnings are read incrementally, one run at a time, and only for the runs that are shown.
 
     A search or a sort reads in slices of time. After each slice, the listeners call `now`, which requests the next one.
     So they show the progress, and the reading stops when no listener has such a query any more.
@@ -70,8 +69,10 @@ class LiveRuns:
         self._asks_took = 0.0
         self._reading_asks = asyncio.Lock()
         self._stored: dict[str, int] = {}  # run, of sub-agents too -> the sequence of its snapshot
-        self._counted: dict[str, _TokenCount] = {}
-        self._children: dict[str, set[str]] = {}  # root -> the runs of its sub-agents
+        self._counted: dict[str, _Counted] = {}
+        self._readers: dict[str, FigureReader] = {}
+        self._growing: set[str] = set()
+        self._tree_changed: dict[str, int] = {}  # root -> the sequence of the newest snapshot in its tree
         self._shown: dict[str, None] = {}
         self._source = DashboardRuns(book.core.connection, self._take)
         self._incomplete: Callable[[], Dashboard] | None = None
@@ -120,7 +121,7 @@ class LiveRuns:
         if shown.missing:
             self._incomplete = partial(self._select, limit, query)
             self._changed.set()
-        elif query.by == "tokens":  # to be sorted by their tokens, all must be counted
+        elif query.by in ("turns", "tokens"):  # to be sorted by these, all must be counted
             shown = replace(shown, progress=self._request_counts())
         wanted = dict.fromkeys(line.run for line in shown.lines if not line.size)
         if not wanted.keys() <= self._shown.keys():
@@ -130,7 +131,7 @@ class LiveRuns:
 
     def _request_counts(self) -> tuple[str, int, int] | None:
         """Request the tokens of all runs, and return the progress. Runs in flight would make the bar flicker."""
-        self._uncounted = [run for run in self._lines if self._outdated(run)]
+        self._uncounted = [run for run in self._lines if self._is_outdated(run)]
         if self._uncounted:
             self._changed.set()
         left = sum(run not in self._counted and self._runs[run].ended for run in self._uncounted)
@@ -212,14 +213,16 @@ class LiveRuns:
             log.warning("run omitted from the dashboard: %s", stored.error)
             return
         self._changed.set()
-        if snapshot.parent is not None:  # a sub-agent's is part of its root
-            self._children.setdefault(root_of(run), set()).add(run)
-        elif not has_row(snapshot):
+        root = root_of(run)
+        self._tree_changed[root] = max(stored.seq, self._tree_changed.get(root, 0))
+        if not has_row(snapshot):
+            self._readers.pop(run, None)
             self._lines.pop(run, None)
             self._runs.pop(run, None)
         else:
+            counted = self._counted.get(run)
             asks = self._lines[run].asks if run in self._lines else ()
-            self._lines[run] = line_of(snapshot, self._total(run))
+            self._lines[run] = line_of(snapshot).with_figures(counted and counted.figures)
             self._runs[run] = snapshot
             if asks and self._may_ask(run):  # keep them until they are reloaded: a user may be typing an answer
                 self._set_asks(run, asks)
@@ -228,9 +231,11 @@ class LiveRuns:
         self._stored[run] = stored.seq
 
     def _update(self, run: str, **fields: object) -> None:
-        line = replace(self._lines[run], **fields)
-        if line != self._lines[run]:
-            self._lines[run] = line
+        self._set_line(replace(self._lines[run], **fields))
+
+    def _set_line(self, line: RunLine) -> None:
+        if line != self._lines[line.run]:
+            self._lines[line.run] = line
             self._changed.set()
 
     def _set_asks(self, run: str, asks: tuple[Ask, ...]) -> None:
@@ -247,12 +252,16 @@ class LiveRuns:
         return run in self._shown and line_of(snapshot).person
 
     async def _poll_asks(self) -> None:
-        """Poll for pending requests: a question asked in a cell, or one resolved halt of many, changes no snapshot."""
+        """Poll for pending requests: a question asked in a cell, or one resolved halt of many, changes no snapshot.
+
+        Neither do the turns of a block, or of another library's agent, so the figures of running runs are read too.
+        """
         while True:
             took = self._asks_took
             self._asks_took = 0.0
             await asyncio.sleep(max(_ASKS_SECONDS, _ASKS_SHARE * took))
-            if self._asks_read:
+            self._growing = set(self._readers)
+            if self._asks_read or self._growing:
                 self._asks_read.clear()
                 self._changed.set()
 
@@ -284,11 +293,18 @@ class LiveRuns:
             self._asks_read.add(run)
             try:
                 asks = tuple(await asks_of(self.book.core, snapshot, warns=True, with_copies=False))
+                info = None
+                if waits_unannounced(snapshot) and not asks:
+                    info = await info_with_holder(self.book.core.connection, snapshot)
             except AgentbookError as error:
                 log.debug("run %s: could not read its pending requests, will retry: %s", run, error)
                 continue
-            if self._runs.get(run) is snapshot:
+            if self._runs.get(run) is not snapshot:
+                continue
+            if info is None:
                 self._set_asks(run, asks)
+            else:  # a block that is left or killed changes no snapshot
+                self._update(run, asks=asks, status_text=info.status_text, detail=info.waiting_for or "")
         self._asks_took += time.monotonic() - started
 
     async def _read_answers(self) -> None:
@@ -324,48 +340,28 @@ class LiveRuns:
     async def _count(self, runs: Iterable[str], seconds: float = math.inf) -> None:
         deadline = time.monotonic() + seconds
         for run in runs:
-            for member in self._outdated(run):
+            if run in self._runs and self._is_outdated(run):
                 try:
-                    await self._count_run(member, self._stored.get(member, 0))
+                    await self._count_run(self._runs[run])
                 except JournalError as error:
-                    log.debug("run %s: tokens not counted: %s", member, error)
+                    log.debug("run %s: tokens not counted: %s", run, error)
                     return
-            if run in self._lines:
-                self._update(run, tokens=self._total(run))
             if time.monotonic() >= deadline:
                 return
 
-    def _outdated(self, run: str) -> list[str]:
-        """Return those of a run and its sub-agents whose tokens have not been counted since their last change."""
-        return [
-            member
-            for member in self._family(run)
-            if member not in self._counted or self._counted[member].snapshot_seq != self._stored.get(member, 0)
-        ]
+    def _is_outdated(self, run: str) -> bool:
+        if run not in self._counted or run in self._growing:
+            return True
+        return self._counted[run].snapshot_seq != self._tree_changed[run]
 
-    async def _count_run(self, run: str, stored: int) -> None:
-        _, last, total = self._counted.get(run, _TokenCount())
-        connection = self.book.core.connection
-        async for entry in connection.read(JOURNAL, connection.names.journal(run, "*"), start=last + 1):
-            last = entry.seq
-            with storage.unless_unreadable(run):
-                record = decode(entry.data, entry.seq)
-                for child in children_in([record]):  # its snapshot may be in a segment that has not been read
-                    self._children.setdefault(root_of(run), set()).add(child)
-                    self._changed.set()
-                paid = paid_usage(record)
-                if paid is not None:
-                    total += paid
-        snapshot = self._runs.get(run)
-        if snapshot is not None and snapshot.driver == "cell" and "agent" in snapshot.labels:
-            turns = await turns_of(connection, snapshot)
-            if turns and self._runs.get(run) is snapshot:
-                self._update(run, turns=turns)
-        self._counted[run] = _TokenCount(stored, last, total)
-
-    def _family(self, run: str) -> list[str]:
-        return [run, *self._children.get(run, ())]
-
-    def _total(self, run: str) -> int | None:
-        counted = (self._counted[member].usage for member in self._family(run) if member in self._counted)
-        return total_usage(counted).whole_tokens
+    async def _count_run(self, snapshot: RunSnapshot) -> None:
+        run = snapshot.run
+        changed = self._tree_changed[run]
+        self._growing.discard(run)
+        reader = self._readers.pop(run, None) or FigureReader(self.book.core.connection)
+        figures = await reader.read(snapshot)
+        if snapshot.status == "running":  # the records of the many other runs would fill the memory
+            self._readers[run] = reader
+        self._counted[run] = _Counted(changed, figures)
+        if run in self._lines:
+            self._set_line(self._lines[run].with_figures(figures))

@@ -105,7 +105,6 @@ def _placeholder(group: Group, segment: int) -> UnreadRuns:
         agent=visible(traits.agent, 80),
         status=traits.status,
         created=group.oldest if traits.batch else group.newest,  # a batch lists its oldest run first
-        turns=group.turns,
         detail="…" if traits.has_note else "",
         status_text=STOPPED if traits.is_stopped else "",
         batch=traits.batch,

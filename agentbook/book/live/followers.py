@@ -331,7 +331,9 @@ class LiveRun:
             # A run without a holder counts as idle once nothing has happened for a while.
             is_quiet = time.monotonic() > self._changed_at + POLL_SECONDS
             self._idle.update(
-                run.status, next(reversed(self.records), 0), lost=is_quiet and (known.no_holder or known.silent)
+                run.status,
+                next(reversed(self.records), 0),
+                lost=is_quiet and (known.no_holder or known.silent or known.is_idle),
             )
         has_new_view = len(views) != len(self._views)
         is_final = run.ended and complete and not has_new_view and not run.unknown_steps  # those may yet be resolved

@@ -84,9 +84,10 @@ class Cells:
         """Enter a run at the start of a `book.run` block. The block will retry steps that failed earlier."""
         cell = await self.enter(run, takeover=takeover, origin=origin, agent=agent, initial=initial)
         self.refused.pop(run, None)
+        block = cell.runtime.new_try()
         if isinstance(cell, HeldCell):
-            cell.finished = False
-        return cell, cell.runtime.new_try()
+            cell.note_block(block)
+        return cell, block
 
     async def _entered(
         self,

@@ -67,6 +67,7 @@ class Holder(_Notice):
         position: the position of its current call.
         since: when it acquired the run (RFC 3339 UTC).
         dispatch: the dispatch whose task it has, or 0 for a cell.
+        is_idle: True if a book keeps a cell's run for its next block, and no block or call is executing.
     """
 
     worker: str
@@ -74,6 +75,7 @@ class Holder(_Notice):
     position: int
     since: str
     dispatch: int = 0
+    is_idle: bool = False
 
 
 class CallOutcome(_Notice):

@@ -105,7 +105,6 @@ class Group(NamedTuple):
 
     traits: Traits
     size: int
-    turns: int
     oldest: str
     newest: str
 
@@ -417,8 +416,7 @@ def _groups(entries: Iterable[IndexEntry]) -> list[Group]:
     groups: list[Group] = []
     for traits, runs in members.items():
         starts = [run.created for run in runs]
-        turns = sum(run.step.turns for run in runs)
-        groups.append(Group(traits, len(runs), turns, min(starts), max(starts)))
+        groups.append(Group(traits, len(runs), min(starts), max(starts)))
     return groups
 
 

@@ -16,7 +16,7 @@ from agentbook.history.processes import Handover
 from agentbook.history.run_history import History
 from agentbook.history.story import Moment, compensated_call, story_of
 from agentbook.views.run_facts import RunFacts
-from agentbook.views.run_head import Head, with_uncompensated
+from agentbook.views.run_head import Head, with_sub_agents
 from agentbook.views.words import IN_GRACE_PERIOD
 
 LineKind = Literal["call", "record", "fence", "refused", "attempt", "saga", "parallel"]
@@ -38,7 +38,11 @@ class RunTree:
     def adopt(self, child: Callable[[str], Self | None]) -> Self:
         """Link the sub-agents, and return this run with the status line of the whole tree."""
         self.link(child)
-        return replace(self, head=with_uncompensated(self.head, self.history))
+        return replace(self, head=self.head_of_tree())
+
+    def head_of_tree(self) -> Head:
+        """Return the run's own status line, with the warnings that need the histories of its sub-agents."""
+        return with_sub_agents(self.head, self.history, self.facts)
 
     def link(self, child: Callable[[str], Self | None]) -> Self:
         """Look up the sub-agents at every depth, link them to the calls that started them, and return this run."""

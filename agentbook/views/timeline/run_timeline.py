@@ -52,6 +52,13 @@ class Timeline(RunTree):
         return timeline_html.render(shortened(self)) + bottom
 
     @property
+    def turns(self) -> int | None:
+        """The number of the run's own turns, including one in progress. None for a workflow without model calls."""
+        if self.facts.listens or any(call.kind == "model" for call in self.history.calls):
+            return self.history.totals.turns or self.facts.step.turns
+        return None
+
+    @property
     def totals(self) -> str:
         """The turns, steps, tools, time, usage and records of the run and its sub-agents, on one line."""
         facts = self.facts
@@ -59,8 +66,8 @@ class Timeline(RunTree):
         parts: list[str] = []
         if facts.fork:
             parts.append(words.fork(facts.fork.of, facts.fork.at))
-        turns = totals.turns or facts.step.turns
-        if turns and (facts.listens or any(call.kind == "model" for call in self.history.calls)):
+        turns = self.turns
+        if turns:
             parts.append(plural(turns, "turn"))
         if totals.steps and not facts.listens:
             parts.append(plural(totals.steps, "step"))
