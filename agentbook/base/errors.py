@@ -659,9 +659,17 @@ class RunFailed(Failure):
     """
 
     def __init__(
-        self, run: str, error_type: str, error_message: str, reason: str | None = None, location: str | None = None
+        self,
+        run: str,
+        error_type: str,
+        error_message: str,
+        reason: str | None = None,
+        location: str | None = None,
+        *,
+        agent: str | None = None,
     ) -> None:
-        message = f"Run {run} failed: {error_type}: {error_message}"
+        subject = f"Run {run}" if agent is None else f"Agent {agent}"
+        message = f"{subject} failed: {error_type}: {error_message}"
         if location:
             message += f" · raised at {location}"
         is_child = "~" in run  # its parent chooses its id, and the parent's model may read this message

@@ -370,7 +370,7 @@ async def ended_cell(loops: Loops, snapshot: RunSnapshot) -> EndedCell:
     place = Place(snapshot.run, snapshot.step_name, 0, step.attempt)
     deadline = loops.user.settings.append_deadline
     writer = Writer(loops.user, place, new_claim_id(), fold, deadline=deadline, redactor=loops.redactor)
-    tally = Tally(snapshot.run, None, fold, NO_USAGE, None) if snapshot.what == "agent" else None
+    tally = Tally(snapshot, None, fold, NO_USAGE, None) if snapshot.what == "agent" else None
     journal = TurnJournal(writer, JournalServices(tally=lambda: tally))
     status = snapshot.status if snapshot.ended else "completed"
     return EndedCell(snapshot, journal, status, loops.user)

@@ -212,9 +212,9 @@ async def get_input(
     response_description="The input is withdrawn.",
     responses=refusals({409: "`placed`: too late."}),
 )
-async def withdraw_input(run: RunId, step: Step, request_id: str, book: TheBook, _: MayTalk) -> None:
+async def withdraw_input(run: RunId, step: Step, request_id: str, book: TheBook, caller: MayTalk) -> None:
     """Withdraw an input that the run has not read."""
-    result = await book.core.service.acall(operations.withdraw(book.core, run, request_id, step))
+    result = await book.core.service.acall(operations.withdraw(book.core, run, request_id, step, caller.name))
     if not result.ok:
         raise Refused(409, "placed", result.text, "Send another input that corrects it.")
 

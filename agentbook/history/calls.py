@@ -13,9 +13,11 @@ from agentbook.base import codec
 from agentbook.base.state.folders import without_internal
 from agentbook.base.state.values import Changes, StoredValue
 from agentbook.base.usage import Usage, is_auxiliary, total_usage
-from agentbook.durable.journal.approval_requests import KEPT
+from agentbook.durable.journal.approval_requests import KEPT, verdict
 from agentbook.durable.journal.block_steps import is_rejection
+from agentbook.durable.journal.payloads import is_blob
 from agentbook.durable.journal.records import (
+    Answer,
     CallReport,
     ErrorInfo,
     Finding,
@@ -287,6 +289,7 @@ class Call:
         is_withdrawn: True for a message that was withdrawn during a halt, and for the discarded replies to it.
         is_exported: True if the call is shown in an export, whose reader does not have the run's other tries.
         first_try: for another library's request that is sent again after an error, the one that has failed first.
+        approval: the approval that was requested before the call's first record, if any.
         within: the call of the same run that encloses this one: a tool, or the prompt of an agent in a workflow.
         parent: the call that started this call's run, if that run is a sub-agent.
         children: the calls of the sub-agent that this call started.
@@ -317,6 +320,7 @@ class Call:
     is_withdrawn: bool = False
     is_exported: bool = False
     first_try: Call | None = None
+    approval: Call | None = None
     within: Call | None = None
     parent: Call | None = None
     children: list[Call] = field(default_factory=list["Call"])
@@ -325,6 +329,7 @@ class Call:
     _requests: RequestLog = field(default_factory=RequestLog)
     _origins_of: Callable[[Call], dict[int, Origin]] | None = None
     _worked_ms: Callable[[Event, Event], float] | None = None
+    _stopped_ms: Callable[[list[Event]], float | None] | None = None
 
     def __repr__(self) -> str:
         return f"<Call {self.position}: {self.kind} {self.name!r}, {self.status}>"
@@ -406,6 +411,14 @@ class Call:
     def is_rejected(self) -> bool:
         """True if another library's loop has never passed this call to its tool, or has refused this answer."""
         return is_rejection(self.events[0].record)
+
+    @property
+    def is_denied(self) -> bool:
+        """True if the call was not executed because the user has denied its `approval`."""
+        answer = self.approval.end if self.approval else None
+        if answer is None or not isinstance(answer.record, Answer) or is_blob(answer.value):
+            return False
+        return verdict(answer.value) == "denied" and self.error is not None and self.error.type == "Denied"
 
     @property
     def is_copied(self) -> bool:
@@ -515,6 +528,12 @@ class Call:
         start = end.start
         if start is None:
             return end.ms
+        if self.kind == "tool" and self.child is None:
+            origin = self.origin
+            if origin == "stopped" and self._stopped_ms is not None:
+                return self._stopped_ms(self.events)  # the next claim records the result, and measures only that
+            if origin in ("skipped", "resolved") or (end.ms is None and start.claim != end.claim):
+                return None
         # A sub-agent that continues after a crash or a wait has measured only its last part.
         is_measured = end.ms is not None and (self.child is None or start.claim == end.claim)
         if is_measured:

@@ -18,7 +18,7 @@ from pydantic import JsonValue
 from agentbook.base import codec
 from agentbook.base.ids import call_key, step_key
 from agentbook.base.state.folders import without_internal
-from agentbook.durable.journal.block_steps import is_rejection
+from agentbook.durable.journal.block_steps import discards_reply, is_rejection
 from agentbook.durable.journal.payloads import is_blob
 from agentbook.durable.journal.records import (
     FENCING,
@@ -301,6 +301,14 @@ class History:
         """Return the names of the unsafe calls that may have happened although no result is recorded."""
         return [self._by_seq[start.seq].name for start in unsettled_starts(self.records.values())]
 
+    def is_quoted_by_halt(self, call: Call) -> bool:
+        """Return True for the note that a reply has made an adapter's loop fail, if that error has ended the claim."""
+        note = call.events[0]
+        if not (discards_reply(note.record) and note.error):
+            return False
+        ending = self.claims.endings.get(note.claim)
+        return ending is not None and ending.error is not None and ending.error.type == note.error.type
+
     def name_at(self, seq: int) -> str:
         """Return the name of the call that a record belongs to."""
         event = self.event_at(seq)
@@ -373,6 +381,8 @@ class History:
         call.parent = self.parent
         role = self._roles.get(call.step or "")
         self._positions.assign(call, event, by_adapter=bool(role and role.form))
+        if call.kind in ("tool", "step"):
+            call.approval = self.call_at(f"{call.own_position}/approval")
 
     def _track_sleeps(self, event: Event) -> None:
         record = event.record
@@ -396,6 +406,7 @@ class History:
                 _requests=self._requests,
                 _origins_of=self._log.origins,
                 _worked_ms=self._tally.worked_ms,
+                _stopped_ms=self._tally.stopped_ms,
             )
             self._by_identity[identity] = call
         return call
@@ -461,7 +472,7 @@ class History:
     def _result_call(self, event: Event, result: ToolResult) -> Call:
         event.start = self.event_at(result.intent)
         event.reuses = self.event_at(result.reused)
-        event.ms = result.ms
+        event.ms = result.ms or None  # the result of a cancellation or a resolution has no measurement
         if event.start is None or event.start.call is None:
             event.name = "tool"
             key = call_key(result.run, result.step, result.iteration, result.position)

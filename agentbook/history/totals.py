@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
 from agentbook.base.usage import NO_USAGE, total_usage
-from agentbook.durable.journal.records import Answer, Claim, StepRuling
+from agentbook.durable.journal.records import Answer, Claim, Pause, StepRuling, Stopped
 from agentbook.history.calls import Event
 from agentbook.models.messages import FINAL_ANSWER
 
@@ -52,6 +52,7 @@ class EventTally:
         self._usage = NO_USAGE
         self._periods: list[_Period] = []
         self._last_write: dict[str, float] = {}
+        self._stops: dict[str, Event] = {}
 
     def add(self, event: Event) -> None:
         self._records += 1
@@ -60,6 +61,8 @@ class EventTally:
             self._usage += event.usage
         if isinstance(event.record, Claim):
             self._turns = max(self._turns, event.record.iteration + 1)
+        elif isinstance(event.record, Stopped | Pause):
+            self._stops.setdefault(event.claim, event)
         call = event.call
         if call is None or event.hidden:
             return
@@ -89,6 +92,14 @@ class EventTally:
     def worked_ms(self, start: Event, end: Event) -> float:
         """Return for how long the run and its sub-agents were at work between two events."""
         return 1000 * self._worked(_seconds(start.at), _seconds(end.at))
+
+    def stopped_ms(self, events: Sequence[Event]) -> float | None:
+        """Return how long a call had run when its holder stopped it. None if it had not started, or after a crash."""
+        for start in reversed(events):
+            stop = self._stops.get(start.claim)
+            if start.kind == "started" and stop is not None and start.seq < stop.seq:
+                return stop.ms_since(start)
+        return None
 
     def _tree(self) -> Iterator[EventTally]:
         yield self

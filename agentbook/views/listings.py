@@ -167,7 +167,7 @@ def _output(call: Call) -> str:
 def error_of(call: Call) -> str | None:
     """Return the error of a failed call, without what its output, its remark and the line of its changes say."""
     end = call.end
-    if end is None or end.error is None or end.kind == "interrupted":
+    if end is None or end.error is None or end.kind == "interrupted" or call.is_denied:
         return None
     message = end.error.message.removeprefix(end.printed).replace(UNCHANGED, "").strip()
     if call.runs_code:

@@ -123,7 +123,7 @@ OTHERS = {
 }
 
 OURS = {"_agentbook_usage", "_as_sent", "_events", "_for_provider", "_in_state", "_journaled", "_origins_of"}
-OURS |= {"_read_for_card", "_read_only_card", "_reported_reasons", "_stream", "_worked_ms"}
+OURS |= {"_read_for_card", "_read_only_card", "_reported_reasons", "_stopped_ms", "_stream", "_worked_ms"}
 """The package's own names that are used where no class of the module defines them."""
 
 NO_NAMES = {"_before", "_media_types", "_notebooks", "_sha256", "_widgets"}

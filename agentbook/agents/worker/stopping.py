@@ -12,7 +12,7 @@ from agentbook.base.errors import InputsQueued, ToolError
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.reuse_ports import CopiedStop
 from agentbook.durable.journal.records import Pause, Stopped
-from agentbook.durable.journal.unknown_outcomes import may_have_happened_in, start_of
+from agentbook.durable.journal.unknown_outcomes import may_have_happened_in, shown_name, start_of
 from agentbook.durable.runs.snapshots import StopRequest
 
 
@@ -69,7 +69,7 @@ async def end_stopped(turn: Turn) -> None:
         await turn.fail(ToolError("Stopped", message), retriable=False)
         return
     unknown_calls = [start_of(earlier.call) for earlier in await turn.earlier_calls() if earlier.status == "unknown"]
-    turn.state.unknown_below = [start.name for start in unknown_calls if start.run != turn.run]
+    turn.state.unknown_below = [shown_name(start) for start in unknown_calls if start.run != turn.run]
     turn.state.answered = True
     turn.state.stopped = True
     try:

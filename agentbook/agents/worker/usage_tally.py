@@ -28,8 +28,9 @@ class Tally:
         below: The usage of the run's sub-agents.
     """
 
-    def __init__(self, run: str, budget: Budget | None, fold: Fold, below: Usage, above: Tally | None) -> None:
-        self.run = run
+    def __init__(self, run: RunSnapshot, budget: Budget | None, fold: Fold, below: Usage, above: Tally | None) -> None:
+        self.run = run.run
+        self._owner = run.in_words
         self.budget = budget
         self.below = below
         self._fold = fold
@@ -69,7 +70,7 @@ class Tally:
             return
         in_flight = Usage(model_calls=self._in_flight)
         budget = self.budget if is_model_call else replace(self.budget, max_model_calls=math.inf)
-        exceeded = budget.exceeded(self.run, self._fold.spent + self.below + in_flight)
+        exceeded = budget.exceeded(self.run, self._fold.spent + self.below + in_flight, self._owner)
         if exceeded is not None:
             over, cause = exceeded
             raise HaltSignal(self.run, cause, over=over)
@@ -96,7 +97,7 @@ class TurnBudget:
             if children:
                 below += await usage_below(writer.connection, children)
             above = None if self._above is None else self._above.loaded()
-            self._tally = Tally(writer.place.run, limits, fold, below, above)
+            self._tally = Tally(run, limits, fold, below, above)
             writer.on_stored = self._tally.add
         return self._tally
 

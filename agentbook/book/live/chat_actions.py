@@ -40,10 +40,10 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
             if sent.warning:
                 raise UsageError(sent.warning)
         case "withdraw":
-            await _withdraw(run, _text(message, "request"))
+            await _withdraw(run, _text(message, "request"), by)
         case "withdraw_and_resume":
             for request_id in _unread_messages(run, item):
-                await _withdraw(run, request_id)
+                await _withdraw(run, request_id, by)
             await operations.resume(book.core, run.id, remote=by is not None)
         case "answer":
             answer = _answer(item, message)
@@ -112,8 +112,8 @@ async def act_on_book(book: Book, message: Mapping[str, object], by: str | None 
     return {"type": "done", "id": str(message.get("id")), "report": str(result)}
 
 
-async def _withdraw(run: Run, request_id: str) -> None:
-    result = await operations.withdraw(run.book.core, run.id, request_id)
+async def _withdraw(run: Run, request_id: str, by: str | None) -> None:
+    result = await operations.withdraw(run.book.core, run.id, request_id, by=by)
     if not result.ok:
         raise UsageError(result.text)
 

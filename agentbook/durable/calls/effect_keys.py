@@ -229,7 +229,7 @@ def _done_duplicate(writer: Writer, effect: Effect, state: KeyState, digests: _D
     key = writer.redactor.text(effect.key)
     owner = _other_owner(effect, state)
     by = "" if owner is None else f" by another call, {owner!r}"
-    done = f"{key!r} was already done in run {state.entry.run}{by}"
+    done = f"{key!r} was already done in run {state.root}{by}"
     has_other_arguments = state.entry.arguments != digests.arguments
     accepts_others = effect.any_arguments or _is_same_step(writer, effect, digests, state)
     if state.outcome is None or (has_other_arguments and not accepts_others):

@@ -79,7 +79,7 @@ def halt_for_other_run(signal: BaseException, run: str) -> HaltSignal | None:
     """Return the halt of `run` if `signal` is the `ResumeHalt` of another run, such as that of `book.once`."""
     if not isinstance(signal, ResumeHalt) or root_of(signal.run) == root_of(run):
         return None
-    what = f"it waits for run {signal.run}{DETAIL}{describe_unknown(signal.name, signal.cause, signal.known)}"
+    what = f"it waits for run {root_of(signal.run)}{DETAIL}{describe_unknown(signal.name, signal.cause, signal.known)}"
     advice = how_to_resolve(signal.run, signal.subject, signal.key, signal.known)
     return HaltSignal(run, f"{what}\n{advice} Then call {handle_code(run)}.resume().")
 

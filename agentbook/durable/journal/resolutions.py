@@ -24,7 +24,7 @@ from agentbook.durable.journal.payloads import filled
 from agentbook.durable.journal.reader import FoldCache, read_fold, read_journal
 from agentbook.durable.journal.records import ErrorInfo, Pause, Record, Resolution, StepAttempt, StepRuling, ToolIntent
 from agentbook.durable.journal.redaction import Redactor
-from agentbook.durable.journal.unknown_outcomes import Call, halt_pause, open_halts, start_of, started_calls
+from agentbook.durable.journal.unknown_outcomes import Call, halt_pause, open_halts, shown_name, start_of, started_calls
 from agentbook.jetstream.client.connection import Connection
 
 
@@ -109,12 +109,12 @@ async def resolve(
             if recorded is None:
                 raise _rejection(fold, run, subject, calls)
             if not as_stored.same_as(recorded):
-                name = f"{start_of(calls[-1]).name} ({subject})" if calls else subject
+                name = shown_name(start_of(calls[-1])) if calls else subject
                 raise _already_resolved(name, recorded)
             return await _resuming_resolution(connection, place, fold)
 
         start = start_of(next(call for call in reversed(calls) if call.outcome_unknown))
-        check_age(f"{start.name} ({subject})", start.at, min_age, connection.clock)
+        check_age(shown_name(start), start.at, min_age, connection.clock)
 
         assert fold.holder is not None, "a call has a claim"
         at = Place(run, step, fold.iteration, fold.holder.attempt)
@@ -234,17 +234,17 @@ async def resolve_as_holder(
         raise OperationRejected(f"Run {writer.place.run} has no halted call {subject}", "not_halted")
     if step.resolution is not None:
         if not as_stored.same_as(step.resolution):
-            raise _already_resolved(f"{start_of(step).name} ({subject})", step.resolution)
+            raise _already_resolved(shown_name(start_of(step)), step.resolution)
         return None
     if in_flight:
         raise OperationRejected(
-            f"{start_of(step).name} ({subject}) is still running in this process. Wait for it, or cancel it first.",
+            f"{shown_name(start_of(step))} is still running in this process. Wait for it, or cancel it first.",
             "halt_in_flight",
         )
     if not step.outcome_unknown:
-        raise _already_ended(step, subject, "")
+        raise _already_ended(step, "")
     start = start_of(step)
-    check_age(f"{start.name} ({subject})", start.at, min_age, writer.clock)
+    check_age(shown_name(start), start.at, min_age, writer.clock)
     return await writer.append(stated.record(start.seq), what=f"the resolution of {start.name}")
 
 
@@ -277,25 +277,25 @@ def _rejection(fold: Fold, run: str, subject: str, calls: Sequence[Call]) -> Ope
     newest = calls[-1]
     if isinstance(newest, NamedStep):
         if not newest.outcome_unknown:
-            return _already_ended(newest, subject, others)
+            return _already_ended(newest, others)
     elif newest.result is not None and not _is_unknown(calls):
         return OperationRejected(
-            f"{start_of(newest).name} ({subject}) already has a result{others}",
+            f"{shown_name(start_of(newest))} already has a result{others}",
             "not_halted",
         )
     assert fold.holder is not None, "a call has a claim"
     return OperationRejected(
-        f"{start_of(newest).name} ({subject}) cannot be resolved now: {fold.holder.worker} claimed the run at record "
+        f"{shown_name(start_of(newest))} cannot be resolved now: {fold.holder.worker} claimed the run at record "
         f"{fold.holder.seq} and has not halted for this call. Resolve it once that process stops working on it.",
         "halt_in_flight",
     )
 
 
-def _already_ended(step: NamedStep, subject: str, others: str) -> OperationRejected:
+def _already_ended(step: NamedStep, others: str) -> OperationRejected:
     ended = step.value or step.error
     assert ended is not None, "the step has a value or an error"
     how = "already has a value" if step.value is not None else "has definitely failed"
-    return OperationRejected(f"{start_of(step).name} ({subject}) {how}{others}", "not_halted")
+    return OperationRejected(f"{shown_name(start_of(step))} {how}{others}", "not_halted")
 
 
 def _already_resolved(subject: str, recorded: Resolution) -> OperationRejected:

@@ -151,7 +151,14 @@ def may_have_happened_in(fold: Fold) -> list[str]:
     records = [*fold.facts.records()]
     for call in fold.unknown_calls.values():
         records += [record for record in (call.intent, call.result, call.resolution) if record is not None]
-    return [start.name for start in unsettled_starts(sorted(records, key=lambda record: record.seq))]
+    return [shown_name(start) for start in unsettled_starts(sorted(records, key=lambda record: record.seq))]
+
+
+def shown_name(start: Start) -> str:
+    """Return the name by which people know a call. An adapter records the tool ``pay`` as the step ``shop/pay-1.1``."""
+    if isinstance(start, StepAttempt) and start.role is not None and start.role.kind == "tool":
+        return start.role.name
+    return start.name
 
 
 def _settle(found: dict[int, Start], call: tuple[str, str]) -> None:

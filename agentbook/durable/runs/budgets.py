@@ -58,17 +58,19 @@ class Budget:
             return self
         return self._with(other, lambda own, theirs: max(own or 0, theirs or 0) or None)
 
-    def exceeded(self, run: str, spent: Usage) -> tuple[Overrun, str] | None:
+    def exceeded(self, run: str, spent: Usage, owner: str = "") -> tuple[Overrun, str] | None:
         """Return the first limit that another request would exceed, with a message, or None.
 
         Args:
             run: the id of the run that owns the budget.
             spent: the run's usage so far.
+            owner: how the message names the run, if not by its id.
         """
+        owner = owner or f"run {run}"
         calls = spent.model_calls
         limit = self.max_model_calls
         if limit is not None and calls >= limit:
-            message = f"max_model_calls of run {run} is {_format_number(limit)}, and it has made {calls:,} model calls"
+            message = f"max_model_calls of {owner} is {_format_number(limit)}, and it has made {calls:,} model calls"
             return Overrun(run=run, bound="max_model_calls", limit=limit, reached=calls), message
         for bound, limit, reached, unreported in (
             ("max_tokens", self.max_tokens, spent.tokens or 0, spent.tokens_untold),
@@ -77,11 +79,11 @@ class Budget:
             if limit is None or limit == math.inf:
                 continue
             if reached >= limit:
-                message = f"{bound} of run {run} is {_format_number(limit)}, and it has spent {_format_number(reached)}"
+                message = f"{bound} of {owner} is {_format_number(limit)}, and it has spent {_format_number(reached)}"
                 return Overrun(run=run, bound=bound, limit=limit, reached=reached), message
             if unreported:
                 message = (
-                    f"{bound} of run {run} is {_format_number(limit)}, but its usage is unknown. The models "
+                    f"{bound} of {owner} is {_format_number(limit)}, but its usage is unknown. The models "
                     f"reported none for {unreported} of {calls} responses"
                 )
                 return Overrun(run=run, bound=bound, limit=limit), message

@@ -154,6 +154,7 @@ class Waiting:
         unsafe: True if the call to approve is unsafe, so that it is not started again after a crash.
         without: for an ``error``, how the conversation can continue without the messages that may have caused it:
             the request ids for `Run.withdraw`, or ``stop`` for `Run.stop`. None if there are no such messages.
+        is_refused: True if the provider has refused those messages, so that a resume would be refused too.
         warning: for an approval, the steers and stops of an earlier run that this run lacks, in words. Otherwise "".
         held_by_try: True if the call needs an approval because of what an earlier try has or has not done.
         tool: for an approval, the name of the tool or step. It is "" if an older version has stored only the `prompt`.
@@ -212,6 +213,7 @@ class Waiting:
     is_rolling_back: bool = False
     is_busy: bool = False
     original: str = ""
+    is_refused: bool = False
     answers: tuple[PermittedAnswer, ...] = field(init=False, default=())
 
     def __post_init__(self) -> None:
@@ -389,16 +391,17 @@ def _for_mismatch(item: Waiting, refused: Mismatch) -> Iterator[PermittedAnswer]
 def _for_error(item: Waiting) -> Iterator[PermittedAnswer]:
     if item.needs_rerun:
         return
-    resume = _for_run(item, "resume", "Resume with the current code", is_default=True)
+    resume = _for_run(item, "resume", "Resume with the current code", is_default=not item.is_refused)
     yield resume
     if item.without == "stop":
-        yield _for_run(item, "stop", f"Continue without {dropped_messages(item.without)}")
+        yield _for_run(item, "stop", f"Continue without {dropped_messages(item.without)}", is_default=item.is_refused)
     elif item.without:
         calls = [f"book.get({item.run!r}).withdraw({request_id!r})" for request_id in item.without]
         commands = [shell_command("control withdraw", item.run, request_id) for request_id in item.without]
         label = f"Continue without {dropped_messages(item.without)}"
         code = "; ".join([*calls, resume.code])
-        yield PermittedAnswer("withdraw_and_resume", label, code, " && ".join([*commands, resume.command]))
+        command = " && ".join([*commands, resume.command])
+        yield PermittedAnswer("withdraw_and_resume", label, code, command, is_default=item.is_refused)
     if not item.unknown:  # a new attempt might repeat such a call
         yield _for_run(item, "retry", "Retry the turn")
 

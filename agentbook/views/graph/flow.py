@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import NamedTuple
 
-from agentbook.durable.journal.records import TERMINAL, SagaCompensated, SagaFailed
+from agentbook.durable.journal.records import TERMINAL, Answer, SagaCompensated, SagaFailed
 from agentbook.history.calls import PROMPT, Call
 from agentbook.history.intervals import Interval, Tenure, tenures_of
 from agentbook.history.processes import Handover
@@ -131,6 +131,8 @@ class _ItemReader:
             call = interval.moment.event.call
             if interval.moment.history not in self._timelines or (call and _is_implicit(call)):
                 continue
+            if call and interval.moment.history.is_quoted_by_halt(call):
+                continue
             item = self._call_item(interval, call) if call else _record_item(interval.moment)
             item.start = interval.start
             item.end = interval.end
@@ -205,8 +207,10 @@ def _name(call: Call) -> str:
 def _add_details(item: Item, interval: Interval, call: Call) -> None:
     """Add the error, the resolution or the answer with which one execution of a call has ended."""
     event = interval.moment.event
-    if interval.origin == "stopped":
+    if interval.origin == "stopped" or call.is_denied:
         return
+    if isinstance(event.record, Answer) and words.approval(call) and words.decision(event.record) == "denied":
+        item.details = list(filter(None, [words.denial_details(event.record)]))
     # The error of a replay is in an earlier node, and that of a sub-agent in the last node inside it.
     is_explained = interval.is_replay or any(inner.tone == "bad" for inner in item.inner[-1:])
     is_failure = event.kind in ("failed", "unknown") and not is_explained

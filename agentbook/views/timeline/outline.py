@@ -161,7 +161,8 @@ class _Tree:
             claims = history.claims.by_id.values()
             self._retried.update((history, claim.iteration) for claim in claims if claim.attempt > 1)
         for moment in story:
-            if moment.history in self._parts:
+            is_quoted = moment.call is not None and moment.history.is_quoted_by_halt(moment.call)
+            if moment.history in self._parts and not is_quoted:
                 self._add(moment)
 
     def _add(self, moment: Moment) -> None:

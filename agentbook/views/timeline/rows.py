@@ -144,8 +144,8 @@ def _notes(call: Call) -> Iterator[Mark]:
         record = event.record
         if event.resolution:
             yield Mark(words.resolved(event.resolution), "again")
-        elif event.reuses:
-            continue  # the row of the earlier attempt has its error
+        elif event.reuses or (event.error and call.is_denied):
+            continue  # the row of the earlier attempt has its error, and that of the approval has the denial
         elif event.kind == "interrupted":
             if (call.replay == "unsafe" or event.reports_unknown) and not _has_returned_late(call):
                 yield Mark("may have happened: not run again", "bad")
@@ -159,7 +159,7 @@ def _notes(call: Call) -> Iterator[Mark]:
             if place:
                 yield Mark(sentence(place, 200))
         elif isinstance(record, Answer):
-            yield Mark(_answered(record))
+            yield from map(Mark, filter(None, [_answered(record)]))
         elif isinstance(record, QuestionClosed):
             yield Mark(words.unanswered(record.at))
     pieces = sum(event.kind == "emitted" for event in call.events)
@@ -170,6 +170,8 @@ def _notes(call: Call) -> Iterator[Mark]:
 def _answered(answer: Answer) -> str:
     if key_of_approval(answer.id):
         text = words.decision(answer)
+        if text == "denied":  # which is the row's status
+            return words.denial_details(answer)
     else:
         value = words.yes_or_no(answer.value) or words.brief(answer.value)
         text = f"answered {value}"

@@ -125,7 +125,7 @@ def test_a_denied_call_is_shown_as_a_call(book):
     wait_until(run.pending)
     run.deny(run.pending(DEADLINE)[0].subject, by="Ann")
     run.wait()
-    assert [(each.call, each.error) for each in run.chat.entries if each.call] == [("find(0)", "Denied: Ann denied it")]
+    assert [(each.call, each.note) for each in run.chat.entries if each.call] == [("find(0)", "∅ skipped")]
 
 
 def test_a_conversation_shows_each_message_and_each_typed_answer_once(book):

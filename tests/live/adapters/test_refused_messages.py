@@ -197,3 +197,17 @@ def test_a_halt_gives_the_reason_in_a_sentence_and_folds_the_json(book, provider
     assert reason in ask.detail
     assert folded in (ask.body or "")
     assert "{" not in "".join([ask.detail, *(entry.text for entry in chat.entries)])
+
+
+@each_kind
+@pytest.mark.parametrize(("message", "default"), [("#huge", "Continue without"), ("#locked", "Resume")])
+def test_the_default_answer_does_not_send_a_refused_message_again(book, provider, kind, message, default):
+    (item,) = halted_on(book, agent_of(kind), message).pending()
+    (label,) = [answer.label for answer in item.answers if answer.is_default]
+    assert label.startswith(default)
+
+
+def test_the_owner_who_withdraws_a_message_is_named_as_in_an_approval(book, provider):
+    run = halted_on(book, agent_of("agentbook"), "#huge")
+    run.withdraw("refused")
+    assert "you withdrew a message" in str(run.chat)

@@ -109,7 +109,7 @@ def test_tries_are_numbered_and_a_replaced_one_is_amber_only_with_a_warning():
     assert [line_of(run).name for run in (only, first, second)] == ["Review", "Review · try 1", "Review · try 2"]
     assert line_of(first).tone == line_of(only).tone
     warned = line_of(first.model_copy(update={"skipped": {"mail": "equal"}}))
-    assert (warned.tone, warned.detail) == ("you", f"mail: got the result of an equal step · {REPLACED}")
+    assert (warned.tone, warned.details) == ("you", f"{REPLACED} · mail: got the result of an equal step")
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ from agentbook.base.errors import (
     SagaAborted,
     StepMismatch,
 )
-from agentbook.base.ids import step_key
+from agentbook.base.ids import root_of, step_key
 from agentbook.base.notices import notify
 from agentbook.durable.calls.gate import Diverged
 from agentbook.durable.calls.holds import Hold, halt_for_other_run
@@ -304,7 +304,9 @@ class StepRunner:
 
     async def _wait_in_place(self, call: StepCall, until: datetime, reason: str) -> None:
         """Wait under the run's claim, and tell the user once why, because no pause records the reason."""
-        notice = f"{call.name_for_user(self._services.prefix)} in run {self._place.run} is waiting for {reason}."
+        notice = (
+            f"{call.name_for_user(self._services.prefix)} in run {root_of(self._place.run)} is waiting for {reason}."
+        )
         if notice not in self._announced:
             self._announced |= {notice}
             notify(log, notice)

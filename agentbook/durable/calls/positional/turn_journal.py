@@ -398,6 +398,7 @@ class TurnJournal:
         error: ErrorInfo | None = None,
         problem: str | None = None,
         without: WithoutMessages | None = None,
+        refused: bool = False,
     ) -> Pause:
         """Pause within the turn. The pause is the holder's last record."""
         head = self.writer.fold.head or 0
@@ -406,6 +407,8 @@ class TurnJournal:
             pause = pause.model_copy(update={"problem": problem})
         if without:
             pause = pause.model_copy(update={"without": without})
+        if refused:
+            pause = pause.model_copy(update={"refused": True})
         return await self._pause(pause)
 
     async def admitted(self) -> None:

@@ -149,7 +149,7 @@ def test_a_sub_agents_retries_and_bounds_are_its_own(book):
     run = book.start(
         boss(model, sub_agent("file", "Files it.", clerk), sub_agent("spin", "Spins.", endless)), "go", run_id="r"
     )
-    with pytest.raises(LimitReached, match=r"agent endless is 3.*\s+in run r~agent~0~2"):
+    with pytest.raises(LimitReached, match="agent endless is 3"):
         run.wait()
     assert book.get("r~agent~0~2").info.turns == 3
     run.resume(max_iterations=4)
