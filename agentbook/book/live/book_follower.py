@@ -222,7 +222,10 @@ class LiveRuns:
         else:
             counted = self._counted.get(run)
             asks = self._lines[run].asks if run in self._lines else ()
-            self._lines[run] = line_of(snapshot).with_figures(counted and counted.figures)
+            line = line_of(snapshot).with_figures(counted and counted.figures)
+            if line.turns is not None:  # the figures are read later, and a finished run must not lack its last turn
+                line = replace(line, turns=max(line.turns, snapshot.step.turns))
+            self._lines[run] = line
             self._runs[run] = snapshot
             if asks and self._may_ask(run):  # keep them until they are reloaded: a user may be typing an answer
                 self._set_asks(run, asks)

@@ -49,7 +49,7 @@ def test_each_request_of_another_librarys_agent_is_a_turn(book, row):
     run = book.start(Shop("pay", "pay", "pay").agent, "go")
     assert run.result().turns == 4
     assert listed(book).partition("UTC")[2].split()[0] == "4"
-    wait_until(lambda: row().get("turns") == 4)
+    wait_until(lambda: row()["turns"] == 4)
 
 
 def test_a_list_says_what_a_rollback_has_left(book, row):
@@ -63,7 +63,7 @@ def test_a_list_says_what_a_rollback_has_left(book, row):
     book.start(trip, None).wait()
     assert listed(book).endswith("not compensated: mail")
     wait_until(lambda: row()["detail"] == "not compensated: mail")
-    assert "turns" not in row()
+    assert row()["turns"] is None
 
 
 def test_a_conversation_that_waits_keeps_its_warning(book):
