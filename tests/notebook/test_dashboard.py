@@ -44,7 +44,7 @@ def test_runs_appear_and_change_by_deltas(kernel, shown):
     assert begun["agent"] == "holder"
     kernel.open_gate("dash")
     ended = kernel.until(lambda: line_with_status(kernel, shown.dashboard, "dash", "completed"))
-    assert ended["turns"] == 3
+    kernel.until(lambda: line(kernel, shown.dashboard, "dash")["turns"] == 3)
     assert ended["status_label"] == "✓ finished"
     kernel.until(lambda: line(kernel, shown.dashboard, "dash")["answer"])
     snapshot = ask(kernel, shown.dashboard, type="snapshot")["dashboard"]
