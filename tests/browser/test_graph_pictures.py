@@ -25,6 +25,7 @@ RUNS = {
     "200-turns": partial(graph_runs.turns, count=200),
     "fan-of-50-steps": graph_runs.fan_of_steps,
     "fan-of-50-names": graph_runs.fan_of_tools,
+    "pipelines": graph_runs.pipelines,
     "rollback": graph_runs.rollback,
     "sub-agents": graph_runs.nested_sub_agents,
 }
@@ -51,7 +52,10 @@ back\
 A --> B <!--
 \N\G\l
 $$x^2$$
+DO $$ a_b_c & # $$$;
 fa:fa-car
+C:\new
+ﬂ°°60¶ß
 www.example.com
 [a](http://b.c)""".splitlines()
 
@@ -131,7 +135,10 @@ def test_a_batch_that_calls_tools_in_any_order_is_readable(page, shoot, tools):
 
 
 def test_hostile_names_are_shown_as_they_are(page):
-    for graph in graph_runs.forms(graph_runs.calling([*HOSTILE, "line\nbreak", "\ud800\x1b[2J", "x" * 300, ""])):
+    names = [*HOSTILE, "line\nbreak", "\ud800\x1b[2J", "x" * 300, ""]
+    # Mermaid decodes the entities in a label of several lines, and then reads the label again.
+    wrapped = [f"{name} {'x' * 12} {name} {'y' * 30}" for name in HOSTILE]
+    for graph in (graph for each in (names, wrapped) for graph in graph_runs.forms(graph_runs.calling(each))):
         expected = ["".join("".join(node.lines).split()) for node in graph.nodes]
         for program in pictures(page, graph):
             shown = ["".join(text.split()) for text in page.locator("g.node").all_text_contents()]

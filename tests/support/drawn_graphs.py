@@ -3,17 +3,17 @@
 import html
 import re
 from collections import defaultdict
-from itertools import permutations
+from itertools import pairwise, permutations, product
 from unittest.mock import patch
 
 from agentbook.views.graph import run_graph
 
-_NOT_EXECUTED = re.compile(r"↺|outcomeunknown|✓resolved|∅")
+_NOT_EXECUTED = re.compile(r"↺|outcomeunknown|resolved|∅")
 
 
 def _compact(text):
     """Return the text of a label without spaces, because a long line is wrapped."""
-    one_line = re.sub(r"\\n|<br/>", "", text.replace("\\\\", "&#92;"))
+    one_line = re.sub(r"\\n|<br/>|<span></span>", "", text.replace("\\\\", "&#92;"))
     return "".join(html.unescape(one_line).split())
 
 
@@ -122,12 +122,50 @@ def departures_from_log(drawing, calls, program, log):
                 yield f"{one} and {other} are not drawn in the order of their processes"
         elif has_path and one.end > other.start:
             yield f"a path leads from {one} to {other}, which started before that ended"
-        elif not has_path and one.end < other.start and not program.may_overlap(one.what, other.what):
+        elif not has_path and one.end < other.start and _must_be_ordered(program, one.what, other.what):
             yield f"no path leads from {one} to {other}, which waited for it"
+    yield from _paths_between_tasks(program, executions, reached)
     for node, label in drawing.labels.items():
         for other_node, other in executions.items():
             if label == f"approvalof{other.what}" and other_node not in reached[node]:
                 yield f"no path leads to {other} from its approval"
+
+
+def _must_be_ordered(program, one, other):
+    return not program.may_overlap(one, other) and not _share_background_task(program, {one, other})
+
+
+def _share_background_task(part, names):
+    """Return whether two steps are in consecutive gathers beside a background task, which makes one group of both."""
+    if part.kind == "parallel" and part.is_serial:
+        gathers = (pair for pair in pairwise(part.parts[1].parts) if pair[0].kind == pair[1].kind == "parallel")
+        return names <= {name for pair in gathers for gather in pair for name in gather.names()}
+    return any(_share_background_task(inner, names) for inner in part.parts)
+
+
+def _paths_between_tasks(part, executions, reached):
+    """Yield each path between two sibling tasks that have overlapped in one process, directly or through others."""
+    for inner in part.parts:
+        yield from _paths_between_tasks(inner, executions, reached)
+    if part.kind != "parallel" or part.is_serial:  # a parent's own steps keep their order with a background task
+        return
+    tasks = defaultdict(list)
+    for node, execution in sorted(executions.items(), key=lambda entry: entry[1].start):
+        for lane in part.parts:
+            if execution.what in lane.names():
+                tasks[execution.process, lane.name].append(node)
+    groups, group_starts, ends = defaultdict(list), {}, defaultdict(int)
+    for (process, _), nodes in tasks.items():
+        start = executions[nodes[0]].start
+        if start >= ends[process]:
+            group_starts[process] = start
+        groups[group_starts[process]].append(nodes)
+        ends[process] = max(ends[process], *(executions[node].end for node in nodes))
+    for group in groups.values():
+        for task, other_task in permutations(group, 2):
+            for node, other in product(task, other_task):
+                if other in reached[node]:
+                    yield f"a path leads from {executions[node]} to {executions[other]} in a parallel task"
 
 
 def hidden_trouble(whole, merged, calls):

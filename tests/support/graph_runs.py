@@ -63,6 +63,30 @@ def fan_of_steps(book):
     return ended(book, crawl, "Crawl")
 
 
+def pipelines(book):
+    """Eight tasks that each book and pay a room in a saga. One of the sagas is rolled back."""
+    all_started = asyncio.Barrier(8)
+
+    async def meet():
+        await all_started.wait()
+
+    def pay(guest):
+        if guest == 3:
+            raise ValueError("declined")
+
+    @workflow()
+    async def conference(run, _):
+        async def host(guest):
+            with suppress(SagaAborted):
+                async with run.saga(f"stay-{guest}") as saga:
+                    await saga.do(f"room-{guest}", meet, undo=lambda: None)
+                    await saga.do(f"pay-{guest}", pay, guest, failed_on=ValueError)
+
+        await asyncio.gather(*map(host, range(8)))
+
+    return ended(book, conference, "Host the guests")
+
+
 def rollback(book):
     def reserve(what):
         if what == "car":

@@ -42,6 +42,7 @@ class Node:
         asks: True for an effect that, as a tool, needs an approval.
         is_serial: True for an agent that runs one tool at a time, and for a parallel part of a workflow whose last lane
             runs in the caller's own task, so that the other is a background task.
+        limit: the most lanes of a parallel part that run at one time.
     """
 
     kind: str
@@ -53,6 +54,7 @@ class Node:
     takes: int = 0
     asks: bool = False
     is_serial: bool = False
+    limit: int = 100
 
     def __str__(self):
         if self.kind == "effect":
@@ -128,7 +130,24 @@ def saga_tree(seed):
     for _ in range(retries.choice((0, 0, 1, 2))):
         refused = node("effect", is_safe=retries.random() < 0.5, refusals=retries.randint(1, 2), takes=1)
         parts.insert(retries.randint(0, len(parts)), refused)
-    return node("row", parts)
+    return node("row", [*parts, *_pipelines(seed, node)])
+
+
+def _pipelines(seed, node):
+    """Return, for every third seed, consecutive groups of staggered tasks that each make several steps."""
+    rng = random.Random(f"{seed} pipelines")
+
+    def step():
+        return node("effect", is_safe=rng.random() < 0.5, takes=rng.randint(1, 4))
+
+    def task():
+        stages = range(rng.randint(2, 3))
+        return node("row", [node("parallel", [step(), step()]) if rng.random() < 0.15 else step() for _ in stages])
+
+    def group():
+        return node("parallel", [task() for _ in range(rng.randint(2, 4))], limit=rng.randint(2, 4))
+
+    return [group() for _ in range(rng.randint(1, 2))] if seed % 3 == 2 else []
 
 
 class Done(NamedTuple):
@@ -242,7 +261,8 @@ async def _perform(node, run, saga=None):
             await _perform(node.parts[1], run, saga)
             await background
         case "parallel":
-            lanes = (_perform(part, run, saga) for part in node.parts)
+            slots = asyncio.Semaphore(node.limit)
+            lanes = (_perform_in_slot(slots, part, run, saga) for part in node.parts)
             for end in await asyncio.gather(*lanes, return_exceptions=True):
                 if isinstance(end, BaseException):
                     raise end
@@ -255,6 +275,11 @@ async def _perform(node, run, saga=None):
                     await _perform(replace(node, kind="row"), run, opened)
             except SagaAborted:
                 pass
+
+
+async def _perform_in_slot(slots, node, run, saga):
+    async with slots:
+        await _perform(node, run, saga)
 
 
 class Fault(NamedTuple):

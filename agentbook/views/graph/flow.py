@@ -9,8 +9,8 @@ import math
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from itertools import pairwise
+from dataclasses import dataclass, field
+from itertools import pairwise, repeat
 from typing import NamedTuple
 
 from agentbook.durable.journal.records import TERMINAL, Answer, SagaCompensated, SagaFailed
@@ -25,7 +25,13 @@ from agentbook.views.run_head import AT_WORK
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.untrusted_text import sentence, visible
 
+TaskPath = tuple[tuple[str, int], ...]
+"""Identifies an asyncio task like `Call.branch`. Each cell numbers its tasks from 1, so each number comes with the name
+of the outermost fan-out."""
+
 _LISTED_NAMES = 3
+_REJECTION_LENGTH = 40
+_DEEPEST_TASK = 20  # tasks may start each other without end, and each level is a recursion
 _TONES = ("fence", "bad", "again", "compensated", "replayed", "quiet", "input", "ok")
 """From the most notable to the least."""
 _REPLAYED = "↺ from the journal"
@@ -45,7 +51,10 @@ class Item:
         states: whatever is unusual about it, such as ``✕ failed``. A merged node names all states of its members.
         details: further lines, such as an error's message, which only a node of its own shows.
         agent: the name of the sub-agent whose calls are `inner`.
-        members: the items that it stands for, if it is `merged`.
+        members: the items that it stands for, if it is `merged` or has `chains`.
+        task: the task that has made the call.
+        parallel: identifies the `run.parallel`, `first_completed` or `as_completed` that has made a step.
+        chains: the items of each task, if it stands for parallel tasks. It then has no node of its own.
     """
 
     kind: str
@@ -61,13 +70,17 @@ class Item:
     agent: str = ""
     inner: Sequence[Item] = ()
     members: Sequence[Item] = ()
+    task: TaskPath = ()
+    parallel: str | None = None
+    chains: Sequence[Sequence[Item]] = ()
+    _family: str = field(default="", init=False)
 
     @property
     def family(self) -> str:
         """The name without the numbers that tell the steps of a loop apart: ``fetch-*``."""
-        if self.kind in ("model", "tool"):
-            return self.name
-        return _NUMBER.sub("*", self.name)
+        if not self._family:
+            self._family = self.name if self.kind in ("model", "tool") else _NUMBER.sub("*", self.name)
+        return self._family
 
     def mark(self, state: str, tone: str) -> None:
         self.states += (state,)
@@ -127,8 +140,10 @@ class _ItemReader:
 
     def items(self, intervals: Iterable[Interval]) -> list[Item]:
         items: list[Item] = []
+        saga_ends: dict[Item, str] = {}
         for interval in intervals:
-            call = interval.moment.event.call
+            event = interval.moment.event
+            call = event.call
             if interval.moment.history not in self._timelines or (call and _is_implicit(call)):
                 continue
             if call and interval.moment.history.is_quoted_by_halt(call):
@@ -137,7 +152,13 @@ class _ItemReader:
             item.start = interval.start
             item.end = interval.end
             items.append(item)
+            if call is None and isinstance(event.record, SagaFailed) and event.record.saga:
+                saga_ends[item] = event.record.saga
+            elif call and call.saga and call.saga == call.name:
+                saga_ends[item] = call.saga
         items.sort(key=lambda item: (item.start, item.end))
+        if saga_ends:
+            _assign_saga_ends(items, saga_ends)
         return items
 
     def _call_item(self, interval: Interval, call: Call) -> Item:
@@ -147,6 +168,10 @@ class _ItemReader:
             call = event.execution.as_call()
         described = describe(call, interval.origin, event, activity, interval.moment.failures)
         item = Item(call.kind, _name(call), call=call, unsafe=described.is_unsafe, is_replay=interval.is_replay)
+        if call.branch:
+            item.task = _task_path(call)
+        if call.step is not None:
+            item.parallel = getattr(call.events[0].record, "parallel", None)
         if interval.inner:
             item.inner = self.items(interval.inner)
         sub_agent = self._timelines[interval.moment.history].children.get(call.child or "")
@@ -186,6 +211,56 @@ class _ItemReader:
         return item
 
 
+def _task_path(call: Call) -> TaskPath:
+    fan_out = _fan_out_of(call)
+    return tuple(zip(repeat(fan_out), call.branch[:_DEEPEST_TASK]))
+
+
+def _fan_out_of(call: Call) -> str:
+    fan_outs: list[str] = getattr(call.events[0].record, "fan_outs", None) or [""]
+    return fan_outs[0]
+
+
+def _assign_saga_ends(items: list[Item], saga_ends: dict[Item, str]) -> None:
+    """Put a saga's completion, or its rollback and compensations, into the task of its steps. No record names it.
+
+    A saga of the main task may also have made its steps in one task of a `gather`. So the end of a fan-out's only saga
+    stays in the main task if it follows all of that fan-out's calls.
+    """
+    owners: dict[str, TaskPath] = {}
+    busy_until: dict[str, float] = defaultdict(float)
+    for item in items:
+        if item.call and item.kind != "compensation" and item not in saga_ends:
+            fan_out = _fan_out_of(item.call)
+            busy_until[fan_out] = max(busy_until[fan_out], item.end)
+            for saga in _sagas_of(item.call):
+                owners[saga] = _common_ancestor(owners.get(saga, item.task), item.task)
+
+    fan_outs = {saga: owner[0][0] for saga, owner in owners.items() if owner}
+    saga_counts = Counter(fan_outs.values())
+    rollbacks: dict[str, Item] = {}
+    for item in items:
+        saga = saga_ends.get(item, "")
+        if saga in fan_outs and (saga_counts[fan_outs[saga]] > 1 or item.start < busy_until[fan_outs[saga]]):
+            item.task = owners[saga]
+        if item.kind == "rollback":
+            rollbacks[saga] = item
+        elif item.call and item.kind == "compensation":
+            item.task = next((rollbacks[name].task for name in _sagas_of(item.call) if name in rollbacks), ())
+
+
+def _sagas_of(call: Call) -> list[str]:
+    """Return the sagas whose rollbacks cover a step, outermost first."""
+    enclosing: list[str] = getattr(call.events[0].record, "within", None) or []
+    return [*enclosing, call.saga] if call.saga else enclosing
+
+
+def _common_ancestor(one: TaskPath, other: TaskPath) -> TaskPath:
+    while one != other[: len(one)]:
+        one = one[:-1]
+    return one
+
+
 def _is_implicit(call: Call) -> bool:
     """Return True for the run's own prompt, which is its start, and for a time limit that has not expired."""
     if call.kind == "input":
@@ -200,8 +275,10 @@ def _name(call: Call) -> str:
         return visible(call.name, LABEL_LENGTH)
     if call.kind == "input":
         return visible(call.name, LABEL_LENGTH).replace("_", "-")
-    without_turn = _TURN_OR_REPEAT.sub("", call.own_position)
-    return words.approval(call) or visible(without_turn, LABEL_LENGTH)
+    name = call.own_position
+    if "/" in name or "·" in name:  # much faster than the pattern
+        name = _TURN_OR_REPEAT.sub("", name)
+    return words.approval(call) or visible(name, LABEL_LENGTH)
 
 
 def _add_details(item: Item, interval: Interval, call: Call) -> None:
@@ -212,9 +289,12 @@ def _add_details(item: Item, interval: Interval, call: Call) -> None:
     if isinstance(event.record, Answer) and words.approval(call) and words.decision(event.record) == "denied":
         item.details = list(filter(None, [words.denial_details(event.record)]))
     # The error of a replay is in an earlier node, and that of a sub-agent in the last node inside it.
-    is_explained = interval.is_replay or any(inner.tone == "bad" for inner in item.inner[-1:])
+    is_explained = interval.is_replay or (bool(item.inner) and item.inner[-1].tone == "bad")
     is_failure = event.kind in ("failed", "unknown") and not is_explained
-    if event.error and (is_failure or interval.origin == "skipped"):
+    if event.error and call.is_rejected:
+        # Its state already names the error's type, and the message is advice for the model.
+        item.details = [sentence(event.error.message, _REJECTION_LENGTH)] if event.error.message else []
+    elif event.error and (is_failure or interval.origin == "skipped"):
         item.details = [words.in_short(event.error)]
     if interval.resolution:
         item.mark(words.resolved(interval.resolution), "bad" if interval.resolution.outcome == "failed" else "again")
@@ -303,8 +383,8 @@ def merged(items: Sequence[Item]) -> Item:
     return Item(
         kind=members[0].kind if len({member.kind for member in members}) == 1 else "calls",
         name=members[0].name,
-        start=min(member.start for member in members),
-        end=max(member.end for member in members),
+        start=min(item.start for item in items),
+        end=max(item.end for item in items),
         tone=notable.tone if is_trouble or all(item.tone == notable.tone for item in members) else "ok",
         unsafe=not is_replay and any(item.unsafe for item in covered),
         is_replay=is_replay,

@@ -10,13 +10,21 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from itertools import chain
 from typing import NamedTuple
 
 from agentbook.base import system
 from agentbook.views.graph.flow import Flow, Item, TenureItems, flow_of, label_of, merged, with_inner
 from agentbook.views.graph.formats import COLUMN_WIDTH, INSIDE, Cluster, Direction, Edge, Graph, Node, Shape
-from agentbook.views.graph.order import fitted, stages_of, successions, widths_of
+from agentbook.views.graph.order import (
+    by_task,
+    fitted,
+    fitted_chains,
+    side_by_side,
+    stages_of,
+    successions,
+    widths_of,
+    with_short_replay,
+)
 from agentbook.views.timeline.run_timeline import Timeline
 from agentbook.views.words import plural
 
@@ -95,10 +103,14 @@ def _add_node(graph: Graph, item: Item, cluster: str | None, columns: int) -> st
         position=item.call.position if item.call else None,
         cluster=cluster,
         width=span * COLUMN_WIDTH,
-        recency=max(item.start, 0 if item.end == math.inf else item.end),
+        recency=max(map(_recency, item.members or [item])),
     )
     graph.nodes.append(node)
     return node.id
+
+
+def _recency(item: Item) -> float:
+    return item.end if item.start < item.end < math.inf else item.start
 
 
 def _add_cluster(graph: Graph, label: str, parent: str | None = None, *, is_process: bool = False) -> str:
@@ -117,10 +129,28 @@ def _is_ordinary_request(item: Item) -> bool:
     return item.kind == "model" and item.tone != "bad" and not item.details
 
 
-def _legend(graph: Graph, flows: Sequence[Flow]) -> str:
+def _without_ordinary_requests(items: Sequence[Item]) -> list[Item]:
+    kept: list[Item] = []
+    for item in items:
+        if item.chains and any(map(_is_ordinary_request, item.members)):
+            chains = [chain for chain in map(_without_ordinary_requests, item.chains) if chain]
+            if chains:
+                kept.append(side_by_side(chains, item.start, item.end))
+        elif not _is_ordinary_request(item):
+            kept.append(item)
+    return kept
+
+
+def _has_parallel_chains(tasks: Item) -> bool:
+    """Return True if there are several tasks, of which one has made several calls."""
+    return 1 < len(tasks.chains) < len(tasks.members)
+
+
+def _legend(graph: Graph, flows: Sequence[Flow], *, has_chains: bool) -> str:
+    scope = " (in each task)" if has_chains else ""
     sentences = {
-        "Arrow: ended before the next began.": not graph.folded,
-        "Arrow: began next, this many times.": graph.folded,
+        f"Arrow: ended before the next began{scope}.": not graph.folded,
+        f"Arrow: began next{scope}, this many times.": graph.folded,
         "Dashed: inside the call.": any(edge.tone == INSIDE for edge in graph.edges),
         "Thick border: unsafe.": any(node.unsafe for node in graph.nodes),
         "Blue: replayed or reused.": any(node.tone == "replayed" for node in graph.nodes),
@@ -136,6 +166,7 @@ class _Calls:
         self._graph = Graph(direction)
         self._rows = rows
         self._in_flight: set[str] = set()
+        self._has_chains = False
 
     def draw(self, flow: Flow) -> Graph:
         graph = self._graph
@@ -144,13 +175,16 @@ class _Calls:
             if part.fence is not None:
                 tails = self._item(part.fence, tails, _COLUMNS, None)
             frame = _add_cluster(graph, part.frame, is_process=True) if part.frame else None
-            tails = self._items(part.items or _placeholder(part), tails, _COLUMNS, frame)
+            tails = self._siblings(part.items or _placeholder(part), tails, _COLUMNS, frame)
             in_flight = [tail for tail in tails if tail.source in self._in_flight]
             for refusal in part.refusals:
                 self._item(refusal, [replace(tail, tone="bad") for tail in in_flight or tails], _WIDEST_NODE, None)
         self._item(flow.status, tails, _COLUMNS, None)
-        graph.legend = _legend(graph, [flow])
+        graph.legend = _legend(graph, [flow], has_chains=self._has_chains)
         return graph
+
+    def _siblings(self, items: Sequence[Item], entry: list[Edge], columns: int, cluster: str | None) -> list[Edge]:
+        return self._items(by_task(with_short_replay(items)), entry, columns, cluster)
 
     def _items(self, items: Sequence[Item], entry: list[Edge], columns: int, cluster: str | None) -> list[Edge]:
         shown = fitted(items, columns, self._rows)
@@ -166,16 +200,25 @@ class _Calls:
         return tails
 
     def _item(self, item: Item, tails: list[Edge], columns: int, cluster: str | None) -> list[Edge]:
+        if item.chains:
+            return self._chains(item, tails, columns, cluster)
         node = _add_node(self._graph, item, cluster, columns)
         self._graph.edges += [replace(tail, target=node) for tail in tails]
-        if item.end == math.inf:
+        if any(call.end == math.inf for call in item.members or [item]):
             self._in_flight.add(node)
         if not item.inner:
             return [Edge(node, "")]
         if item.agent:
             cluster = _add_cluster(self._graph, item.agent, cluster)
         # What follows a call also follows all that is inside it.
-        return self._items(item.inner, [Edge(node, "", tone=INSIDE)], columns, cluster)
+        return self._siblings(item.inner, [Edge(node, "", tone=INSIDE)], columns, cluster)
+
+    def _chains(self, tasks: Item, entry: list[Edge], columns: int, cluster: str | None) -> list[Edge]:
+        self._has_chains |= _has_parallel_chains(tasks)
+        chains = fitted_chains(tasks.chains, columns)
+        if len(entry) > 1 and len(chains) > 1:
+            entry = self._item(Item("join", "join"), entry, columns, cluster)
+        return [tail for chain in chains for tail in self._items(chain, entry, columns // len(chains), cluster)]
 
 
 class _Name(NamedTuple):
@@ -210,6 +253,7 @@ class _Folded:
         self._depths: dict[_Name, int] = {}
         self._tones: dict[tuple[_Name, _Name], str] = {}
         self._transitions = Counter[tuple[_Tails, _Name]]()
+        self._has_chains = False
 
     def draw(self, start: Item, flows: Sequence[Flow]) -> Graph:
         graph = self._graph
@@ -226,7 +270,7 @@ class _Folded:
         for (sources, target), count in self._transitions.items():
             counts.update({(ids[source], ids[target]): count for source in sources})
         self._add_edges(counts, {(ids[source], ids[target]): tone for (source, target), tone in self._tones.items()})
-        graph.legend = _legend(graph, flows)
+        graph.legend = _legend(graph, flows, has_chains=self._has_chains)
         return graph
 
     def _add_flow(self, flow: Flow, tails: _Tails) -> None:
@@ -247,22 +291,31 @@ class _Folded:
         self._add_item(flow.status, tails, outside)
 
     def _shown(self, items: Sequence[Item]) -> list[Item]:
-        shown = [item for item in items if not item.is_replay and not _is_ordinary_request(item)]
+        shown = _without_ordinary_requests(by_task([item for item in items if not item.is_replay]))
         replayed = [item for item in items if item.is_replay]
         if replayed and not self._is_batch:
             shown.append(replace(merged(replayed), kind="replay", inner=()))
         return shown
 
     def _add_items(self, items: Sequence[Item], entry: _Tails, scope: _Name, entry_tone: str | None = None) -> _Tails:
+        if len(items) == 1:  # as in each of thousands of parallel steps
+            return self._add_item(items[0], entry, scope, entry_tone)
         exits: dict[Item, _Tails] = {}
         tails = entry
         for earlier, later in successions(items):
-            tails = tuple(dict.fromkeys(tail for item in earlier for tail in exits[item])) or entry
+            if len(earlier) == 1:
+                tails = exits[earlier[0]]
+            else:
+                tails = tuple(dict.fromkeys(tail for item in earlier for tail in exits[item])) or entry
             for item in later:
                 exits[item] = self._add_item(item, tails, scope, None if earlier else entry_tone)
         return tails
 
     def _add_item(self, item: Item, tails: _Tails, scope: _Name, tone: str | None = None) -> _Tails:
+        if item.chains:
+            self._has_chains |= _has_parallel_chains(item)
+            exits = [tail for chain in item.chains for tail in self._add_items(chain, tails, scope, tone)]
+            return tuple(dict.fromkeys(exits))
         name = _Name(scope.part, scope.frame, scope.agent, item.kind, item.family)
         if name not in self._items:
             self._items[name] = []
@@ -278,7 +331,7 @@ class _Folded:
         return self._add_items(self._shown(item.inner), (name,), inside, INSIDE)
 
     def _add_group(self, names: list[_Name]) -> str:
-        item = merged(list(chain.from_iterable(self._items[name] for name in names)))
+        item = merged([item for name in names for item in self._items[name]])
         if len(names) == 1 and names[0].agent:
             item = replace(item, details=[*item.details, f"in {names[0].agent}"])
         is_alone = item.kind in ("fence", "refusal") and not self._is_batch

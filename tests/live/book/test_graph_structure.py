@@ -21,6 +21,21 @@ def test_safe_parallel_steps_are_timed_and_fan_out_and_a_failed_one_keeps_its_no
     assert all(call.ms > 0 for call in run.calls())
 
 
+def test_equal_tasks_are_one_chain_and_a_saga_ends_in_its_own_task(new_book):
+    run = graph_runs.pipelines(new_book())
+    assert sorted(lines(run)) == [
+        "finished",
+        "pay-* ×7 · unsafe → stay-* ×7",
+        "pay-3 · ✕ failed · ValueError: declined · unsafe → rollback of stay-3",
+        "rollback of stay-3 · ValueError: declined → ↩ compensate room-3",
+        "room-* ×7 · unsafe → pay-* ×7",
+        "room-3 · unsafe → pay-3",
+        "stay-* ×7 → finished",
+        "↩ compensate room-3 → finished",
+    ]
+    assert "in each task" in run.graph().legend
+
+
 def test_gathers_in_two_cells_follow_each_other(new_book):
     book = new_book()
 

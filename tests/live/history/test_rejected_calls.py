@@ -51,6 +51,7 @@ def test_pydantic_ai_rejects_invalid_arguments_and_an_unknown_tool(book):
         assert shown.count("✕ rejected") == 2
         assert "lots" in shown
         assert "cents: Input should be a valid integer" in shown
+    assert "✕ rejected · cents: Input should be a valid integer,… →" in str(run.graph())
     translator = EventTranslator()
     events = [event for record in run.journal() for event in translator.events(record)]
     started = [event.position for event in events if event.kind == "tool_started"]
