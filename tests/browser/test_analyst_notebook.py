@@ -22,7 +22,7 @@ def edit(page, old, new):
 
 
 def test_the_analyst_is_edited_twice_restarted_and_shared(lab, window, browser, shoot):
-    page = window.open("analyst.ipynb")
+    page = window.open("01_data_analyst.ipynb")
     card = page.chat(TURN)
     run_all(page)
     expect(card).to_contain_text(ANSWER)

@@ -17,9 +17,9 @@ ABSOLUTE = re.compile(r"(?<![\w.~:/<>-])/(?:tmp|var|opt|usr|mnt|home|root|Users|
 
 
 def test_the_index_lists_every_notebook_in_order():
-    index, *numbered, analyst = NOTEBOOKS
+    index, *lessons = NOTEBOOKS
     listed = re.findall(r"^\| \[.*?\]\((.*?)\)", nbformat.read(index, as_version=4).cells[-1].source, re.MULTILINE)
-    assert listed == [path.name for path in (analyst, *numbered)]
+    assert listed == [path.name for path in lessons]
 
 
 def test_the_first_notebook_shows_the_refunds_that_its_text_promises():

@@ -106,7 +106,7 @@ def test_a_wheel_from_the_sdist_is_the_wheel_from_the_tree(wheel: Path, sdist: P
     ("written", "published"),
     [
         ("[a](docs/how-to/evaluate.md#rows)", "[a](https://ada.github.io/agents/docs/how-to/evaluate.html#rows)"),
-        ("[a](notebooks/analyst.ipynb)", "[a](https://ada.github.io/agents/notebooks/analyst.html)"),
+        ("[a](notebooks/01_data_analyst.ipynb)", "[a](https://ada.github.io/agents/notebooks/01_data_analyst.html)"),
         ("[a](LICENSE)", "[a](https://github.com/Ada/agents/blob/v1.2/LICENSE)"),
         ('<img src=".github/a.gif">', '<img src="https://raw.githubusercontent.com/Ada/agents/v1.2/.github/a.gif">'),
         ("[a](#b) [c](https://example.org)", "[a](#b) [c](https://example.org)"),

@@ -1,4 +1,4 @@
-"""Writes `notebooks/analyst.jsonl`: run `make recordings` when the Python tool's requests change.
+"""Writes `notebooks/01_data_analyst.jsonl`: run `make recordings` when the Python tool's requests change.
 
 The replies are scripted. Their code is executed, and its results are recorded in the requests.
 """
@@ -74,7 +74,7 @@ def main() -> None:
         model = Script(overall, grouped, ModelReply(text=answer))
         agents.append(Agent(column, model=model, tools=tools, instructions=f"Check each {column}, and draw a chart."))
 
-    recording = NOTEBOOKS / "analyst.jsonl"
+    recording = NOTEBOOKS / "01_data_analyst.jsonl"
     recording.unlink(missing_ok=True)
     agentbook.record(recording)
     with crashlab.empty_book() as book:
