@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -10,6 +11,8 @@ from pathlib import Path
 
 import nbformat
 import pytest
+from nbclient import NotebookClient
+from nbval.plugin import get_sanitize_patterns
 from support.deadlines import DEADLINE, NEVER
 from support.tiers import EXHAUSTIVE
 
@@ -25,10 +28,16 @@ NBVAL = [
     f"--nbval-sanitize-with={HERE / 'nbval.cfg'}",
 ]
 NAMES = sorted(path.name for path in HERE.glob("*.ipynb"))
+VARYING = [
+    (r"(?<=[a-z])-2\b", ""),  # a repeated experiment has a fresh id
+    *get_sanitize_patterns((HERE / "nbval.cfg").read_text("utf-8")),
+    (r"token \d+", "TOKEN"),  # a repeated experiment has later claims
+    (r"[\s_]+", ""),  # a longer id moves the line breaks
+]
 
 
-def python(folder: Path, *arguments: str) -> None:
-    environment = {
+def environment() -> dict[str, str]:
+    return {
         **{name: value for name, value in os.environ.items() if not name.startswith(("AGENTBOOK_", "PYTEST_"))},
         # nbval ends kernels with SIGKILL: what they leave behind ends by itself soon after.
         "AGENTBOOK_SERVER_GRACE": "2",
@@ -38,7 +47,10 @@ def python(folder: Path, *arguments: str) -> None:
         "PATH": os.pathsep.join(each for each in os.get_exec_path() if not shutil.which("dot", path=each)),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
     }
-    done = subprocess.run([sys.executable, *arguments], cwd=folder, env=environment, capture_output=True, text=True)
+
+
+def python(folder: Path, *arguments: str) -> None:
+    done = subprocess.run([sys.executable, *arguments], cwd=folder, env=environment(), capture_output=True, text=True)
     if done.returncode:
         pytest.fail(done.stdout + done.stderr, pytrace=False)
 
@@ -74,3 +86,37 @@ def test_run_all_shows_what_is_saved(folder, name):
 @pytest.mark.parametrize("name", NAMES if EXHAUSTIVE else NAMES[:1])
 def test_a_second_run_all_in_the_same_kernel_shows_the_same(folder, name):
     check_outputs(folder, name, twice=True)
+
+
+def evidence(cell) -> str:
+    """Return what a cell prints or returns as plain text. Views are left out: a card says that it is a rerun."""
+    text = ""
+    for output in cell.outputs:
+        if output.get("name") == "stdout":
+            text += output.text
+        elif output.output_type == "execute_result" and "text/html" not in output.data:
+            text += output.data["text/plain"]
+    for pattern, replacement in VARYING:
+        text = re.sub(pattern, replacement, text)
+    return text
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("name", NAMES)
+def test_a_lesson_stays_true_if_each_cell_runs_twice(folder, tmp_path, name):
+    """That includes obeying "Run this cell again" after a crash."""
+    shutil.copytree(folder, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns(".*"))
+    notebook = nbformat.read(tmp_path / name, as_version=4)
+    client = NotebookClient(notebook, timeout=int(DEADLINE), resources={"metadata": {"path": tmp_path}})
+    with client.setup_kernel(env=environment()):
+        # nbval's kernel knows that nobody attends it, and so does not check a finished cell as a student's does.
+        client.kc.allow_stdin = True
+        for index, cell in enumerate(notebook.cells):
+            tags = cell.metadata.get("tags", ())
+            if cell.cell_type != "code" or "nbval-skip" in tags:
+                continue
+            saved = evidence(cell)
+            is_compared = "nbval-ignore-output" not in tags and not os.environ.get("AGENTBOOK_IGNORE_OUTPUTS")
+            for _ in range(2):
+                client.execute_cell(cell, index)
+                assert not is_compared or evidence(cell) == saved, cell.source

@@ -31,7 +31,7 @@ from agentbook.base.lazy_names import lazy_names
 if TYPE_CHECKING:
     from agentbook.crashlab.explorer import explore
     from agentbook.crashlab.faults import Fault, crash, failpoints, parse_fault, stall
-    from agentbook.crashlab.processes import HolderProcess, TwoHolders, empty_book, holder, two_holders
+    from agentbook.crashlab.processes import HolderProcess, TwoHolders, empty_book, fresh_id, holder, two_holders
     from agentbook.crashlab.trials import Exploration, Trial
 
 __all__ = [
@@ -44,6 +44,7 @@ __all__ = [
     "empty_book",
     "explore",
     "failpoints",
+    "fresh_id",
     "holder",
     "parse_fault",
     "stall",
@@ -56,7 +57,7 @@ if not TYPE_CHECKING:  # a type checker would accept any name
         {
             ".explorer": ["explore"],
             ".faults": ["Fault", "crash", "failpoints", "parse_fault", "stall"],
-            ".processes": ["HolderProcess", "TwoHolders", "empty_book", "holder", "two_holders"],
+            ".processes": ["HolderProcess", "TwoHolders", "empty_book", "fresh_id", "holder", "two_holders"],
             ".trials": ["Exploration", "Trial"],
         },
     )

@@ -88,7 +88,7 @@ def _await_fault(run: Run, triggered: threading.Event) -> None:
         if status in TERMINAL or status == "halted":
             raise UsageError(
                 f"Run {run.id} was started earlier and is now {status}, so it cannot reach the failpoint. "
-                "Use a new run id, or run the notebook again from crashlab.empty_book()."
+                f"Use a new run id, such as crashlab.fresh_id({run.id!r})."
             )
 
 

@@ -76,6 +76,24 @@ def empty_book(*, clock: Clock | None = None) -> Book:
     return book
 
 
+def fresh_id(name: str) -> str:
+    """Return a run id that the open book has not used: `name`, or else ``name-2``, ``name-3`` and so on.
+
+    A run that has ended cannot crash again. With a fresh id, a cell repeats its experiment each time that it runs.
+
+    Example:
+        >>> crashlab.fresh_id("tuesday")
+        'tuesday'
+    """
+    core = current().core
+    run_id = check_run_id(name)
+    number = 1
+    while core.snapshot_of(run_id) is not None:
+        number += 1
+        run_id = f"{name}-{number}"
+    return run_id
+
+
 def another_empty_book() -> Book:
     """Like `empty_book`, but keep the earlier ones open, so that their cards stay live. They share one server."""
     if not _empty_books:
