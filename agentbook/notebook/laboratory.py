@@ -305,6 +305,7 @@ class Experiment:
         self._processes: list[HolderProcess] = []
         self._has_ended = False
         self._outcome = ""
+        self._paused_book = ""
         self._start_holder()
 
     @property
@@ -376,7 +377,7 @@ class Experiment:
         if self.plan.steer:
             return f"Paused for you. Type “{self.plan.steer}” below and press Steer, then press Continue."
         where = f" at {fault.tool}" if fault.tool else ""
-        return f"Paused for you{where}: {failpoints()[fault.failpoint]}."
+        return f"Paused for you{where}: {failpoints()[fault.failpoint]}. Next, press “Kill the process”."
 
     def play(self) -> None:
         """Act for an absent user: steer or kill at the pause, and wait until the run is idle."""
@@ -408,6 +409,7 @@ class Experiment:
 
     def end(self) -> None:
         self._has_ended = True
+        self._book.core.pauses.pop(self._paused_book, None)
         for process in self._processes:
             process.end()
 
@@ -443,6 +445,10 @@ class Experiment:
         with acting_for(origin):
             self._start_process(fault=self._fault, start=self.run.id, input=self.plan.text, **modes)
         _await_owner(self.run, self._processes[-1], previous_owner, self.report)
+        if self.plan.pauses and self._fault:
+            # A probe finds only that the holder does not reply. This tells every view of the run why.
+            self._paused_book = _owner(self._book, self.run.id) or ""
+            self._book.core.pauses[self._paused_book] = lambda: self.is_paused
 
     def _start_process(self, **options: Any) -> None:
         settings, url = joining(self._book)

@@ -22,7 +22,6 @@ from agentbook.notebook.cell_identity import executing_cell
 from agentbook.notebook.example_agent import DECLARATIONS, EXAMPLE, ClerkExperiment, Goals, example_clerk
 from agentbook.notebook.laboratory import Experiment, Plan, report_in_cell
 from agentbook.notebook.widgets import CardWidget, RunCard
-from agentbook.views.card import Frame
 from agentbook.views.html import figure
 
 _PART = "laboratory"
@@ -84,18 +83,6 @@ class ExperimentWidget(CardWidget):
     def _static(self) -> dict[str, object]:
         return _with_bar(super()._static(), self._bar)
 
-    def _frame(self) -> Frame:
-        frame = super()._frame()
-        is_its_run = self.experiment is not None and self.experiment.run.id == self._card.run.id
-        if not is_its_run:
-            return frame
-        # The book sees only that a process has stopped responding. The laboratory knows why.
-        if "continue" in self._bar.actions:
-            return replace(frame, state="paused", tone="you", since=None)
-        if self._bar.actions == ("take_over",):
-            return replace(frame, state="interrupted", tone="bad", since=None)
-        return frame
-
     async def _answer(self, message: dict[str, object]) -> None:
         if message.get("part") == _PART:
             async with self._acting:
@@ -147,11 +134,9 @@ class ExperimentWidget(CardWidget):
         bar = await asyncio.to_thread(self._observe, self.experiment)
         if bar == self._bar:
             return
-        frame = self._frame()
         self._bar = bar
         self._send_bar()
-        if self._frame() != frame:
-            await self._presenter.open()
+        self._views.live.wake()  # a signal writes no record, so the run's cards would notice it only at their next poll
         if self._displayed:
             self.save(self._static())
 

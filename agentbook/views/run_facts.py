@@ -39,6 +39,7 @@ class RunFacts:
         no_holder: whether the liveness request found no holder.
         silent: whether it found a holder that did not reply, because its process or event loop is blocked.
         is_idle: whether it found a book that holds the run, although its blocks have been left.
+        is_paused: whether a `silent` holder is a process that this kernel's crash laboratory has paused.
         cause: why the run halted, failed, was cancelled or is rolling back.
         listens: whether the run's code reads messages. An agent does; a workflow does not.
         in_cell: whether a cell or script drives the run, which then waits for answers without pausing.
@@ -54,6 +55,7 @@ class RunFacts:
     no_holder: bool = False
     silent: bool = False
     is_idle: bool = False
+    is_paused: bool = False
     refused: tuple[RefusedWrite, ...] = ()
     step: StepSnapshot = field(default_factory=StepSnapshot)
     saga: bool = False

@@ -95,7 +95,12 @@ def test_after_run_all_each_experiment_is_live_and_has_its_own_bank(window, shoo
     expect(steered.locator(".ab-effects")).to_have_text("Bank: 1 refund, $30")
 
     first = page.chat("%load_ext")
+    graph = page.chat("%graph")
+    expect(first).to_contain_text("Next, press “Kill the process”.")
+    for card in (first, graph):
+        expect(card.locator(".ab-top")).to_contain_text("paused")
     kill_at_the_pause(first)
+    expect(graph.locator(".ab-top")).to_contain_text("finished")
     expect(button(first, "Kill the process")).to_be_hidden()
     say(first, "Refund half of order 43")
     expect(first).to_contain_text("the bank has paid $6.")

@@ -100,7 +100,7 @@ class LiveRun:
         self._refresh_started = 0.0
         self._refresh_seconds = (0.0, 0.0)
         self._snapshot = SnapshotCache(book.core.connection, run)
-        self._probe = HolderProbe(book.core.connection, self.records, self._changed.set)
+        self._probe = HolderProbe(book.core, self.records, self._changed.set)
         book.core.refusals.listen(run, self.wake)
 
     def show(self, view: LiveView) -> None:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from agentbook.base.errors import RunNotFound
 from agentbook.book.reading.live_facts import at_work
+from agentbook.book.runtime.core import Core
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
@@ -61,9 +62,9 @@ class SnapshotCache:
 class HolderProbe:
     """Asks which process is executing a run, without letting a slow reply delay the views."""
 
-    def __init__(self, connection: Connection, records: Sized, on_reply: Callable[[], None]) -> None:
+    def __init__(self, core: Core, records: Sized, on_reply: Callable[[], None]) -> None:
         """`records` is the run's growing journal. `on_reply` is called when a slow reply arrives."""
-        self._connection = connection
+        self._core = core
         self._records = records
         self._on_reply = on_reply
         self._last = RunFacts()
@@ -81,7 +82,8 @@ class HolderProbe:
             return RunFacts()  # before the first record, no process can hold it
         if self._asking is None:
             self._records_when_asked = len(self._records)
-            self._asking = asyncio.create_task(at_work(self._connection, run), name=f"who works on {run.run}")
+            probe = at_work(self._core.connection, run, self._core.pauses)
+            self._asking = asyncio.create_task(probe, name=f"who works on {run.run}")
         await asyncio.wait([self._asking], timeout=_ANSWER_SECONDS)
         if self._asking.done():
             self._last = self._asking.result()

@@ -81,6 +81,7 @@ class Runtime:
         service: The event loop of the engine, the worker and all reads. It runs no user code.
         user: The event loop of tools, models and handlers.
         connection: The service loop's connection.
+        pauses: For the id of each book that a crash laboratory runs in a child, whether that child is paused now.
         last_run: See `Book`.
         run_of_cell: The id of the run that each notebook cell last started or found again, by `Origin.starter`.
         kept_reads: For each try and message whose answer a check has left as it was, the reads that differed.
@@ -103,6 +104,7 @@ class Runtime:
     worker: Worker
     cells: Cells
     refusals: FencedHolders = field(default_factory=FencedHolders)
+    pauses: dict[str, Callable[[], bool]] = field(default_factory=dict[str, Callable[[], bool]])
     last_run: str | None = None
     run_of_cell: dict[str, str] = field(default_factory=dict[str, str])
     kept_reads: dict[str, dict[str, list[str]]] = field(default_factory=dict[str, dict[str, list[str]]])

@@ -31,7 +31,7 @@ class Column:
 
     Attributes:
         key: its key in `Row.cells`. None for a column that lists all processes, because the turn had too many.
-        state: ``lost`` or ``not responding``; empty if nothing has happened to the process.
+        state: ``lost``, ``paused`` or ``not responding``; empty if nothing has happened to the process.
         fence: whether a takeover separates it from the columns before it.
     """
 
@@ -144,5 +144,5 @@ def _state(process: Process, timeline: RunTree) -> str:
     if process.ended == "lost" or (process.ended is None and facts.no_holder):
         return words.LOST
     if process.ended is None and facts.silent:
-        return words.NOT_RESPONDING
+        return words.PAUSED if facts.is_paused else words.NOT_RESPONDING
     return ""

@@ -149,5 +149,5 @@ async def test_a_holder_that_dies_while_it_is_probed_is_shown_as_gone(connection
         await holder.close()
 
     holder = await connection.subscribe(connection.names.holder(run.run, run.step_name), die)
-    found = await at_work(connection, run)
+    found = await at_work(connection, run, pauses={})
     assert (found.no_holder, found.silent) == (True, False)
