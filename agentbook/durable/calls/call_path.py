@@ -40,7 +40,7 @@ from agentbook.durable.calls import effect_keys
 from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.debugging import failure_listeners
 from agentbook.durable.calls.effect_naming import Effect
-from agentbook.durable.calls.executions import Execution
+from agentbook.durable.calls.executions import ExecutionScope
 from agentbook.durable.calls.gate import Reread, Use
 from agentbook.durable.calls.holds import Hold
 from agentbook.durable.journal import trust
@@ -100,7 +100,7 @@ class DurableCall(ABC, Generic[Outcome]):
         if not_started is not None:
             return not_started
 
-        with Execution(None if self.is_answered else self.recorded_intent()):
+        with ExecutionScope(None if self.is_answered else self.recorded_intent()):
             result = await (self.execute() if self.reread is None else self.read_again(self.reread))
         # The caller gets the outcome only once it is stored, so nothing can depend on a value that a replay lacks.
         return await self.record_outcome(result)

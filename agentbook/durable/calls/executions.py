@@ -39,7 +39,7 @@ def _id_of(start: Start) -> str:
 
 
 @dataclass(slots=True, eq=False)
-class Execution(Scope):
+class ExecutionScope(Scope):
     """Encloses the function of the call with the intent `start`. The call is executing until all such blocks end."""
 
     start: Start | None
@@ -56,7 +56,7 @@ class Execution(Scope):
 
 def executing_calls() -> list[Start]:
     """Return the intents of the calls around the current code. A task that has outlived its call is part of none."""
-    return [scope.start for scope in Execution.enclosing() if scope.start and scope in _executing]
+    return [scope.start for scope in ExecutionScope.enclosing() if scope.start and scope in _executing]
 
 
 def prolong(calls: Iterable[Start]) -> ExitStack:
