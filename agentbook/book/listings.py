@@ -26,7 +26,6 @@ from agentbook.durable.runs.run_index import Report, RunIndex, no_report
 from agentbook.durable.runs.snapshots import RunSnapshot, batch_of
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.streams import stored_bytes
-from agentbook.views.run_facts import RunFigures
 from agentbook.views.untrusted_text import gist, visible
 from agentbook.views.words import instant, plural, still_waits
 
@@ -36,6 +35,7 @@ if TYPE_CHECKING:
     from agentbook import Book
     from agentbook.views.dashboard import Dashboard, RunLine
     from agentbook.views.graph.formats import Direction, Graph
+    from agentbook.views.run_facts import RunFigures
 
 T = TypeVar("T")
 

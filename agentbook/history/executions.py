@@ -14,7 +14,7 @@ from __future__ import annotations
 from agentbook.durable.journal.approval_requests import is_restart
 from agentbook.durable.journal.records import StepError
 from agentbook.history.calls import Call, Event, Execution
-from agentbook.history.processes import ProcessLog
+from agentbook.history.processes import ProcessLog, why_not_executed
 
 _ENVELOPE = ("seq", "at", "claim", "attempt")
 
@@ -54,9 +54,17 @@ def _is_of_new_execution(event: Event, call: Call, log: ProcessLog) -> bool:
         return not (continues_sub_agent or _has_only_waited(call.executions[-1], last))
     if call.kind in ("input", "question", "sleep"):
         return False
-    if last.kind in ("failed", "stopped", "not_started") and not last.resolution:
-        return event.kind != "emitted" or event.claim != last.claim  # a model request and a safe step have no intent
-    return last.kind == "started" and _has_restarted(call, event, log)
+    if last.kind == "started":
+        return _has_restarted(call, event, log) and not _only_closes(event, call)
+    # The execution has ended, and a model request or a safe step starts again without an intent.
+    is_resolved = last.resolution is not None and last.is_outcome
+    return call.replay != "unsafe" and event.kind != "emitted" and not is_resolved
+
+
+def _only_closes(event: Event, call: Call) -> bool:
+    """Return True for an error with which a later holder ends a call without running it, as after a stop."""
+    is_unmeasured = event.record.kind == "tool.result" and event.ms is None
+    return event.error is not None and (is_unmeasured or why_not_executed(call, event) is not None)
 
 
 def _has_only_waited(execution: Execution, last: Event) -> bool:

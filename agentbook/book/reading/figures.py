@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from pydantic import JsonValue
 
@@ -20,7 +21,9 @@ from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.run_history import History, link_sub_agents
 from agentbook.jetstream.client.connection import Connection
-from agentbook.views.run_facts import RunFigures
+
+if TYPE_CHECKING:
+    from agentbook.views.run_facts import RunFigures
 
 
 class FigureReader:
@@ -52,7 +55,7 @@ class FigureReader:
         link_sub_agents(history, self._histories.get)
         timeline = views.run_timeline.TimelineBuilder(history).build(views.run_facts.facts_of(run))
         totals = history.totals
-        return RunFigures(
+        return views.run_facts.RunFigures(
             turns=timeline.turns,
             tokens=None if totals.tokens is None else int(totals.tokens),
             cost=totals.cost,

@@ -325,7 +325,7 @@ def _html_entry(placed: PlacedEntry, pictures: str = "", tables: str = "", panel
             classes += " ab-hides-calls"
         return f'<div class="{classes}">{_html_call(placed, pictures, tables, panel)}</div>'
     if entry.kind in ("note", "handover"):
-        remark = f' <span class="ab-quiet">({escape(entry.remark)})</span>' if entry.remark else ""
+        remark = f' <span class="ab-quiet">{escape(entry.remark)}</span>' if entry.remark else ""
         return f'<div class="{classes} ab-{entry.tone}">{escape(words.joined(entry.text, entry.note))}{remark}</div>'
     text = _html_message(entry)
     if placed.decision:
@@ -526,7 +526,7 @@ def _text_entry(entry: Entry) -> Iterator[str]:
         case "note" | "handover":
             yield f"── {words.joined(entry.text, entry.note)}{past}".replace("\n", "\n    │ ")
             if entry.remark:
-                yield f"   ({entry.remark})"
+                yield f"   {entry.remark}"
         case _:
             yield words.joined(entry.who, entry.where, entry.unfinished) + past
             text = entry.sourced.plain() if entry.sourced else entry.text

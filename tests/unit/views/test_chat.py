@@ -108,7 +108,7 @@ def test_a_call_that_ran_again_has_a_row_in_each_process_that_has_left_a_record_
     records = three_holders().records
     shown = [row.partition(". ")[0] for row in rows(build(records, FACTS)) if row.startswith(("1.1", "Process"))]
     assert shown == ["1.1 ✕ interrupted", "Process 1 was lost", "Process 2 was lost", "1.1 ↻ ran again (safe)"]
-    assert "process 2 may have run unrecorded safe work" in str(build(records, FACTS))
+    assert "Process 2 may have run unrecorded safe work." in str(build(records, FACTS))
     before_the_result = build(records[:5], FACTS)
     assert [row for row in rows(before_the_result) if row.startswith("1.1")] == ["1.1 ✕ interrupted"]
 

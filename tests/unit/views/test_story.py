@@ -16,6 +16,7 @@ from agentbook.durable.journal.records import (
     StepError,
     StepValue,
     ToolIntent,
+    ToolResult,
 )
 from agentbook.history.run_history import History
 from agentbook.history.story import call_tree
@@ -173,6 +174,24 @@ def test_a_step_inside_a_tool_shows_that_the_tool_runs_again():
     tree["r"].add(StepValue(name=f"{key}/reserve", value=1))
     assert [row.strip() for row in tree.rows()] == ["1.1", "1.1/search", "1.1", "1.1/reserve"]
     assert [row.origin for row in tree.chat().rows if row.position == "1.1"] == ["waited", "ran again"]
+
+
+@pytest.mark.parametrize(
+    ("error", "ms", "origin"),
+    [
+        (ErrorInfo(type="Stopped", message="not finished: the user stopped the answer"), 1, "stopped"),
+        (ErrorInfo(type="Denied", message="no"), None, "skipped"),
+        (ErrorInfo(type="CancelledError", message=""), None, "interrupted"),
+    ],
+)
+def test_a_result_that_only_closes_a_safe_tool_is_no_execution(error, ms, origin):
+    story = Story("r")
+    story.claim("kernel 1", "a")
+    intent = story.intent(1, "search")
+    story.claim("kernel 2", "b")
+    story.add(ToolResult(position=1, intent=intent.seq, error=error, ms=ms or 0))
+    (call,) = History(story.records).calls
+    assert (len(call.executions), call.origins) == (1, {1: "interrupted", 2: origin})
 
 
 def test_a_process_that_gives_up_at_the_restart_limit_has_met_no_call():
