@@ -241,7 +241,7 @@ export class Transcript {
 
   // The panel replaces all that the row has but its lead: the code that the call was given, or a model's reasoning.
   fill(row, held) {
-    if (!row.open || !row.isConnected) return;
+    if (!row.open || !row.isConnected || held.entry.position === null) return;
     const preview = [...row.querySelectorAll(":scope > :not(summary, .ab-lead)")];
     preview.forEach((node) => node.remove());
     held.panel ??= new Panel(held.entry.position, this.send, preview);

@@ -359,7 +359,7 @@ class Call:
             return "ran"
         return next(reversed(origins.values()))
 
-    def execution_at(self, seq: int) -> Execution:
+    def execution_at(self, seq: float) -> Execution:
         """Return the latest execution that had started by a sequence, or else the first."""
         started = (execution for execution in reversed(self.executions) if execution.events[0].seq <= seq)
         return next(started, self.executions[0])

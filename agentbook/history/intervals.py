@@ -273,8 +273,12 @@ class _IntervalReader:
         last_active = interval.start if event.kind == "interrupted" else event.seq
         under = interval.moment.under
         while under is not None:
+            execution = under.execution_at(last_active)
             for outer in self._of_call.get(under, []):
-                is_within = outer.start <= last_active <= outer.end
+                outer_event = outer.moment.event
+                # The answer to a tool's question is recorded after the wait has ended the execution that asked.
+                has_ended = outer.end < last_active and outer.origin != "waited"
+                is_within = outer.start <= last_active and not has_ended and outer_event.execution is execution
                 is_inherited = interval.is_replay or not interval.has_own_record
                 if outer.tenure is interval.tenure and (is_within or is_inherited):
                     return outer.inner

@@ -212,7 +212,7 @@ def _outcome(call: Call, event: Event) -> Mark | None:
     if event.retry == "due":
         return Mark("↻ will be retried", "again")
     if event.retry == "succeeded":
-        return Mark("↻ retried")
+        return Mark(f"{FAILED.text}, retried")
     if event.kind == "failed":
         return FAILED
     if is_time_limit(call) and event.is_outcome:

@@ -77,6 +77,11 @@ class Panel:
         self.end = call.end
         self._saved: tuple[Call | None, list[Tab]] | None = None
 
+    @property
+    def is_repeated(self) -> bool:
+        """True if this is an execution that another one has followed. Its row shows only its `brief`."""
+        return not self.call.executions[-1].is_latest
+
     @cached_property
     def _shown(self) -> list[JsonValue]:
         """The call's result, followed by the values that it displayed."""
@@ -123,6 +128,8 @@ class Panel:
         shown = ""
         if self.call.kind == "tool" and self.call.start and not self.lead:
             shown += note("Arguments") + arguments_html(self.call, _BRIEF)
+        if self.is_repeated:
+            return shown + _labeled(self.call, _BRIEF) + note("The call's last row has all its executions in full.")
         end = self.end
         if end is None or self.call.kind == "model":
             return shown
@@ -155,14 +162,14 @@ class Panel:
         if start.of == "model":
             request = start.call.request if start.call else None
             yield Tab("request", "Request", _request(request, limits, self._cache or MessageCache()))
-            response = _outcome(end or start, limits) + self._earlier(limits)
+            response = self._outcomes(end or start, limits)
             if limits is LIVE:  # a saved notebook has it in the row
                 response = model_activity.render((end or start).activity, limits.text) + response
             yield Tab("response", "Response", response)
             return
         if end is not None:
             if limits is LIVE or end.error or not (self.figures or self.tables):
-                yield Tab("result", "Result", _outcome(end, limits) + self._earlier(limits))
+                yield Tab("result", "Result", self._outcomes(end, limits))
             elif values.is_structure(end.value):  # a saved notebook stores each picture and table once
                 yield Tab("result", "Result", values.fields(values.outline(end.value), limits))
             yield from self._as_read(limits)
@@ -177,15 +184,12 @@ class Panel:
         elif start.of in ("question", "sleep"):
             yield Tab("arguments", "Arguments", values.render(start.value, limits))
 
-    def _earlier(self, limits: DisplayLimits) -> str:
-        """Return the outcomes of the call's earlier executions, whose rows open this panel too."""
-        shown = ""
-        for execution in reversed(self.call.executions[-_EXECUTIONS:-1]):
-            call = execution.as_call()
-            shown += note(f"Execution {execution.number}: {describe(call).status.text}")
-            if call.end is not None and call.error is not None:
-                shown += _outcome(call.end, limits)
-        return shown
+    def _outcomes(self, end: Event, limits: DisplayLimits) -> str:
+        """Render the call's outcome, or those of its latest executions in order."""
+        executions = self.call.executions[-_EXECUTIONS:]
+        if len(executions) == 1:
+            return _outcome(end, limits)
+        return "".join(_labeled(execution.as_call(), limits) for execution in executions)
 
     def _reader(self) -> Call | None:
         """Return the first model call after this tool call has ended."""
@@ -213,6 +217,15 @@ class Panel:
                 yield Tab("read", _READ, _verbatim(_stored_content(message), limits))
                 return
         yield Tab("read", _READ, note("The next request does not have this result."))
+
+
+def _labeled(call: Call, limits: DisplayLimits) -> str:
+    """Render the outcome of a call that has only one of its executions, under that one's number."""
+    execution = call.executions[0]
+    label = note(f"Execution {execution.number} of {len(execution.call.executions)}: {describe(call).status.text}")
+    if call.end is None:
+        return label + note("It has recorded no result.")
+    return label + _outcome(call.end, limits)
 
 
 def _outcome(end: Event, limits: DisplayLimits) -> str:

@@ -127,9 +127,9 @@ class Chat:
     def entries(self) -> tuple[Entry, ...]:
         """The messages, tool calls and steps, and the requests in which a model did more or less than answer.
 
-        Errors that the run has got past, and approvals that were granted unchanged, are only in the timeline.
+        Halts that the run has got past, and approvals that were granted unchanged, are only in the timeline.
         """
-        shown = (entry for entry in self.rows if entry.kind != "model" or entry.did or entry.unfinished)
+        shown = (entry for entry in self.rows if entry.kind != "model" or entry.did or entry.unfinished or entry.error)
         # Only a card has a cell above it, so the message that it hides for that reason is still an entry.
         return tuple(entry for entry in shown if not entry.is_hidden or (entry.kind == "person" and not entry.approval))
 
@@ -269,7 +269,7 @@ def _saved_panels(entries: Sequence[Entry]) -> dict[str, str]:
     """Render the panels of the newest calls, by entry. Without scripts, every tab but the first is a folded section."""
     panels: dict[str, str] = {}
     room = _PANEL_CHARACTERS
-    candidates = [(entry.id, entry.panel) for entry in entries if entry.panel]
+    candidates = [(entry.id, entry.panel) for entry in entries if entry.panel and not entry.panel.is_repeated]
     for id_, panel in reversed(candidates[-_SAVED_PANELS:]):
         shown = ""
         for at, tab in enumerate(panel.saved()):
@@ -603,7 +603,8 @@ def _entries_to_send(layout: Sequence[PlacedEntry]) -> list[JsonValue]:
         entry = placed.entry
         place = {"id": entry.id, "parent": placed.parent, "after": placed.after}
         opens = entry.is_follow_up
-        sent.append({**place, "kind": entry.kind, "position": entry.position, "opens": opens, "html": shown})
+        position = None if entry.panel and entry.panel.is_repeated else entry.position  # by which a row loads its panel
+        sent.append({**place, "kind": entry.kind, "position": position, "opens": opens, "html": shown})
     return sent
 
 

@@ -182,7 +182,8 @@ class _ItemReader:
 
         # An ordinary call has no state, and an open question has only that of its outcome.
         is_open_question = interval.origin == "started" and call.kind == "question"
-        if interval.origin != "ran" and not is_open_question:
+        is_folded = bool(interval.moment.failures) and not interval.is_replay  # it includes the first execution
+        if interval.origin != "ran" and not (is_open_question or is_folded):
             item.mark(*described.origin)
         if described.outcome:
             item.mark(*described.outcome)
@@ -295,7 +296,8 @@ def _add_details(item: Item, interval: Interval, call: Call) -> None:
         # Its state already names the error's type, and the message is advice for the model.
         item.details = [sentence(event.error.message, _REJECTION_LENGTH)] if event.error.message else []
     elif event.error and (is_failure or interval.origin == "skipped"):
-        item.details = [words.in_short(event.error)]
+        error = words.in_short(event.error)
+        item.details = [words.last_error(error) if interval.moment.failures else error]
     if interval.resolution:
         item.mark(words.resolved(interval.resolution), "bad" if interval.resolution.outcome == "failed" else "again")
     if call.kind == "question" and event.kind == "returned" and not words.approval(call):

@@ -30,6 +30,7 @@ from agentbook.durable.journal.records import (
 from agentbook.durable.journal.unknown_outcomes import LATE_RESULT
 from agentbook.history.calls import Call
 from agentbook.history.processes import Handover
+from agentbook.history.run_history import History
 from agentbook.views import model_activity, words
 from agentbook.views.call_words import FAILED, Mark, activity_of, describe, is_in_flight
 from agentbook.views.listings import returned_by
@@ -96,7 +97,7 @@ def call_row(call: Call, failures: int = 0) -> Row:
         result=_result(call),
         unsafe=described.is_unsafe,
         cells={process: describe(call, origin, failures=failures).status for process, origin in call.origins.items()},
-        notes=[*described.marks, *_notes(call)],
+        notes=[*described.marks, *_notes(call, is_folded=bool(failures))],
         is_input=call.kind == "input",
         depth=call.depth,
         turn=call.turn,
@@ -130,7 +131,7 @@ def _result(call: Call) -> str:
     return returned_by(call)
 
 
-def _notes(call: Call) -> Iterator[Mark]:
+def _notes(call: Call, *, is_folded: bool) -> Iterator[Mark]:
     """Yield the details that only a timeline shows, such as the error of each execution."""
     source = words.source(call)
     is_worded = call.source in words.SOURCES or "from an earlier try" in call.origins.values()  # as a mark or a status
@@ -150,7 +151,9 @@ def _notes(call: Call) -> Iterator[Mark]:
             if (call.replay == "unsafe" or event.reports_unknown) and not _has_returned_late(call):
                 yield Mark("may have happened: not run again", "bad")
         elif event.error and "stopped" not in (call.origin, event.kind):
-            failure = words.failed(event.error, event.kind)
+            failure = (
+                words.last_error(words.in_short(event.error)) if is_folded else words.failed(event.error, event.kind)
+            )
             tone, retry = words.RETRIES[event.retry] if event.retry else ("bad", "")
             if event.retry == "due" and isinstance(record, FailedRequest):
                 retry += f" at {words.instant(visible(record.again or '', 40))}"
@@ -264,7 +267,7 @@ def _record(line: Line) -> Row:
             return Row(words.joined(waited, _code_change(record, line)) or "resumed")
         case Commit(action="fail"):
             label = f"the last of {line.failures:,} failed attempts ended" if line.failures else "the attempt ended"
-            return Row(label, notes=[Mark(words.failure(record), "bad")])
+            return Row(label, notes=[] if _repeats_error(record, history) else [Mark(words.failure(record), "bad")])
         case Commit(action="abort"):
             return Row("rolled back")
         case Commit():
@@ -287,6 +290,16 @@ def _record(line: Line) -> Row:
             return Row(words.override(record))
         case _:
             return Row("a timer in the code fired")
+
+
+def _repeats_error(failure: Commit, history: History) -> bool:
+    """Return whether the error of an attempt is that of the step before it, whose row shows it."""
+    before = history.events[history.number_of(failure.seq) - 2]
+    if before.call is None or before.of != "step" or history.is_quoted_by_halt(before.call):
+        return False
+    if before.error is None or failure.error is None:
+        return False
+    return (before.error.type, before.error.message) == (failure.error.type, failure.error.message)
 
 
 def _code_change(claim: Claim, line: Line) -> str:

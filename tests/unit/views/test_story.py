@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from itertools import count
 
 import pytest
 from support.views_stories import Story
 
 from agentbook.durable.journal.records import (
+    Answer,
     ErrorInfo,
+    Question,
     Resolution,
     SagaCompensated,
     SagaFailed,
@@ -22,6 +25,7 @@ from agentbook.history.run_history import History
 from agentbook.history.story import call_tree
 from agentbook.views.chat import transcript
 from agentbook.views.chat.call_panel import Panel
+from agentbook.views.chat.display import snapshot
 from agentbook.views.graph.run_graph import of_run
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline.run_timeline import Timeline, TimelineBuilder, build
@@ -149,8 +153,9 @@ def test_each_execution_stands_in_its_attempt_and_the_panel_has_them_all():
     ]
     history = tree.timeline().history
     result = Panel(history.calls[0], history.calls).live()[0].html
-    assert "paid" in result
-    assert "Execution 1: ✕ failed" in result
+    assert re.search("Execution 1 of 2: ✕ failed.*Declined.*Execution 2 of 2.*paid", result, re.DOTALL)
+    first, second = (entry for entry in snapshot(tree.chat(), ())["chat"]["entries"] if entry["kind"] == "call")
+    assert (first["position"], "paid" in first["html"], second["position"]) == (None, False, "charge")
 
 
 def test_many_failed_attempts_fold_in_every_view():
@@ -160,8 +165,7 @@ def test_many_failed_attempts_fold_in_every_view():
     assert [row.cells[1].text for row in rows if row.position] == ["✕ failed 50 times", "↻ ran again"]
     assert len(rows) == 7
     nodes = [node.label for node in of_run(tree.timeline()).nodes if node.position]
-    assert len(nodes) == 2
-    assert "✕ failed 50 times" in nodes[0]
+    assert nodes == ["charge · ✕ failed 50 times · last: Declined · unsafe", "charge · ↻ ran again · unsafe"]
 
 
 def test_a_step_inside_a_tool_shows_that_the_tool_runs_again():
@@ -169,10 +173,14 @@ def test_a_step_inside_a_tool_shows_that_the_tool_runs_again():
     tree["r"].claim("kernel 1", "a")
     key = tree["r"].intent(1, "book").key
     tree["r"].add(StepValue(name=f"{key}/search", value=1))
-    tree["r"].pause("sleep")
+    tree["r"].add(Question(id=f"{key}/hotel", prompt="Which?", schema={}))
+    tree["r"].pause("question")
     tree["r"].claim("kernel 1", "b")
+    tree["r"].add(Answer(id=f"{key}/hotel", value="Ritz"))
     tree["r"].add(StepValue(name=f"{key}/reserve", value=1))
-    assert [row.strip() for row in tree.rows()] == ["1.1", "1.1/search", "1.1", "1.1/reserve"]
+    positions = ["1.1", "1.1/search", "1.1/hotel", "1.1", "1.1/reserve"]
+    assert [row.strip() for row in tree.rows()] == positions
+    assert [node.position for node in of_run(tree.timeline()).nodes if node.position] == positions
     assert [row.origin for row in tree.chat().rows if row.position == "1.1"] == ["waited", "ran again"]
 
 
