@@ -244,7 +244,7 @@ def _with_reason(status: Mark, call: Call, origin: Origin) -> Mark:
     if origin == "ran again" and call.replay == "safe":
         return Mark(f"{status.text} (safe)", status.tone)
     if origin == "ran again" and call.replay == "unsafe":
-        return Mark(f"{status.text} ({_why_repeated(call.executions[-1])})", status.tone)
+        return Mark(status.text + _why_repeated(call.executions[-1]), status.tone)
     if origin == "outcome unknown":
         return Mark(f"{status.text}, not started again", status.tone)
     if origin == "already done" and call.status == "completed":
@@ -257,7 +257,7 @@ def _with_reason(status: Mark, call: Call, origin: Origin) -> Mark:
 def _why_repeated(execution: Execution) -> str:
     """Say why an unsafe call could start again, so that nobody takes its rows for two effects."""
     before = execution.call.executions[execution.number - 2].events[-1]
-    return "it had not happened" if before.kind == "did_not_happen" else "it had failed"
+    return {"did_not_happen": " (it had not happened)", "failed": " (it had failed)"}.get(before.kind, "")
 
 
 def is_in_flight(call: Call, origin: Origin, event: Event) -> bool:
