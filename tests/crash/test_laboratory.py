@@ -40,6 +40,7 @@ def test_two_holders_of_one_run_and_the_fence_refuses_what_the_first_one_writes(
     assert pair.run.timeline.rows()[-1].label == "woke up with the result of refund"
     outcome, reason, _ = (note.text for note in pair.run.timeline.rows()[-1].notes)
     assert (outcome, reason) == ("the call returned", "expected record 8, found 19")
+    assert [item.known for item in pair.run.pending()] == ["returned"]  # although that process has ended
     assert pair.run.check()
 
 

@@ -16,6 +16,7 @@ from agentbook.base.ids import root_of
 from agentbook.base.settings import Settings
 from agentbook.book.runtime.cell_runs import Cells
 from agentbook.book.runtime.loop_thread import LoopThread, closed
+from agentbook.durable.calls.executions import learn_returned
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs import storage
@@ -62,6 +63,7 @@ class FencedHolders:
             notice = FencedNotice.model_validate_json(message.data)
         except ValidationError:
             return
+        learn_returned(notice.returned)
         refused = views.run_facts.RefusedWrite.of(notice)
         self._refused.setdefault(notice.run, {})[notice.claim] = refused
         if len(self._refused) > _RUNS:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ParamSpec, Self, TypeVar
@@ -87,6 +87,16 @@ def note_returned(start: Start) -> None:
     _returned.add(_id_of(start))
 
 
+def returned_under(claims: Container[str]) -> list[str]:
+    """Return the ids of the calls that have started under these claims and returned late, for `learn_returned`."""
+    return [id_ for id_ in _returned.copy() if id_.partition(".")[0] in claims]
+
+
+def learn_returned(ids: Iterable[str]) -> None:
+    """Remember what a fenced process has announced, so that `ask_about` still knows it once that process is gone."""
+    _returned.update(ids)
+
+
 class ExecutionReport(BaseModel, frozen=True, defer_build=codec.DEFER_BUILD):
     """What a process says about a call. `executing_in` is its name if it is still executing the call, otherwise ""."""
 
@@ -112,7 +122,7 @@ async def answer_for(connection: Connection, process: str, name: str) -> None:
 
 
 async def ask_about(connection: Connection, process: str, start: Start) -> ExecutionReport:
-    """Ask the process that has started a call. The report is empty if that process is gone or does not reply."""
+    """Ask the process that has started a call. If it is gone, report what this process knows."""
     try:
         answer = await connection.request(connection.names.executions(process), _id_of(start).encode(), _PROBE_SECONDS)
         if answer is None:  # its book is closed, but that may have been a book of this process

@@ -15,6 +15,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from agentbook.base import codec
 from agentbook.base.errors import CancelSignal, JournalUnavailable, Signal, Stale
+from agentbook.durable.calls.executions import returned_under
 from agentbook.durable.calls.positional.claiming import JournalRequest
 from agentbook.durable.journal.fenced_writer import SERVER, Writer
 from agentbook.durable.journal.records import (
@@ -120,6 +121,7 @@ class FencedNotice(_Notice):
         what: the rejected write, or "" if the holder was not writing.
         after: the last sequence of the journal stream at that moment, or None if it is unknown.
         conflict: None if the holder has learned of the fence in another way, such as by its heartbeat.
+        returned: the unsafe calls whose values the holder could not record, from `executions.returned_under`.
     """
 
     run: str
@@ -129,6 +131,7 @@ class FencedNotice(_Notice):
     after: int | None = None
     outcome: CallOutcome | None = None
     conflict: TailConflict | None = None
+    returned: tuple[str, ...] = ()
 
 
 async def announce_fenced(connection: Connection, run: str, worker: str, claim: str, writers: list[Writer]) -> None:
@@ -148,8 +151,16 @@ async def announce_fenced(connection: Connection, run: str, worker: str, claim: 
     with suppress(*SERVER_ERRORS):
         state = await connection.state(JOURNAL)  # the successor may be writing to a sub-agent's journal
         after = state["last_seq"]
+    returned = tuple(returned_under({writer.claim for writer in writers}))
     notice = FencedNotice(
-        run=run, worker=worker, claim=claim, what=what, after=after, outcome=outcome, conflict=conflict
+        run=run,
+        worker=worker,
+        claim=claim,
+        what=what,
+        after=after,
+        outcome=outcome,
+        conflict=conflict,
+        returned=returned,
     )
     await connection.send(connection.names.refused(run), notice.encode())
 
