@@ -82,8 +82,8 @@ def fresh_id(name: str) -> str:
     A run that has ended cannot crash again. With a fresh id, a cell repeats its experiment each time that it runs.
 
     Example:
-        >>> crashlab.fresh_id("tuesday")
-        'tuesday'
+        >>> run.id, crashlab.fresh_id("order-42")
+        ('order-42', 'order-42-2')
     """
     core = current().core
     run_id = check_run_id(name)

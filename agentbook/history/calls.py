@@ -235,8 +235,8 @@ class Execution:
         events: its records. The first may be one of `Event.implied`.
 
     Example:
-        >>> [execution.as_call().status for execution in run.calls()["charge"].executions]
-        ['failed', 'completed']
+        >>> [execution.as_call().status for execution in run.calls()["refund"].executions]
+        ['completed']
     """
 
     call: Call

@@ -204,6 +204,7 @@ class _IntervalReader:
             return
         if call.kind == "question" and is_restart(call.key) and call.within:
             self._approved_at[call.within] = event.seq
+            moment = moment._replace(under=call.within.within or call.within.parent)  # it precedes the call's restart
         earlier = self._of_call.get(call)
         latest = earlier[-1] if earlier else None
         tenure = self._tenure_of(moment)

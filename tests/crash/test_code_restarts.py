@@ -73,7 +73,9 @@ def test_an_interrupted_call_asks_before_each_restart_even_under_a_permission(ki
     assert counter.read_text() == "xxx"
     assert run.state["ran"] == ["a", str(counter)]
     assert run.check()
-    assert str(run.graph()).count("approval of code → 2.1 code") == 2
+    graph = str(run.graph())
+    assert "inside:" not in graph, "an approval precedes the restart"
+    assert graph.count("approval of code → 2.1 code") == len(run.calls()["2.1"].executions) - 1
 
 
 def test_an_interrupted_call_asks_in_a_new_attempt_too(killed):

@@ -32,7 +32,7 @@ class NatsServer:
         self.extra = extra
         self.store = f'jetstream {{ store_dir: "{folder.as_posix()}", {jetstream} }}' if enabled else ""
         self.host = "::1" if ipv6 else "127.0.0.1"
-        self.port = -1  # the server chooses a free one
+        self.port = 0  # until the first start
         self._process: subprocess.Popen | None = None
         folder.mkdir(parents=True, exist_ok=True)
 
@@ -48,6 +48,8 @@ class NatsServer:
         config = self.folder / "server.conf"
         config.write_text(f'ports_file_dir: "{self.folder.as_posix()}"\n{self.store}\n{self.extra}\n')
         log = self.folder / "server.log"
+        # Any socket may get a port of the system's choice while the server is down. Routes have a range of their own.
+        self.port = self.port or free_ports(1, among=range(10_000, 20_000))[0]
         # Arguments win over the file, so no configuration can move the server off loopback.
         address = ["--addr", self.host, "--port", str(self.port)]
         self._process = subprocess.Popen([find_server(), "-c", config, "-l", log, *address])
@@ -56,7 +58,6 @@ class NatsServer:
         while time.monotonic() < end and self._process.poll() is None:
             with suppress(OSError, ValueError):
                 self.listening = json.loads(ports.read_text())
-                self.port = int(self.listening["nats"][0].rsplit(":", 1)[1])
                 return self
             time.sleep(0.005)
         raise AssertionError(log.read_text())
@@ -170,10 +171,10 @@ def deadlines_expire(on: str = ""):
         yield
 
 
-def free_ports(count: int) -> list[int]:
+def free_ports(count: int, among: range = range(20_000, 32_000)) -> list[int]:
     """Return unused ports below the range from which the system assigns them, so that no socket gets one by chance."""
     ports: list[int] = []
-    for port in random.SystemRandom().sample(range(20_000, 32_000), 100):
+    for port in random.SystemRandom().sample(among, 100):
         with socket.socket() as probe, suppress(OSError):  # it is in use
             probe.bind(("127.0.0.1", port))
             ports.append(port)

@@ -183,14 +183,14 @@ def test_a_request_says_that_it_will_be_retried_until_its_run_is_cancelled(book,
 
 
 @pytest.mark.parametrize("is_block", [False, True])
-def test_a_failed_request_is_only_in_the_timeline_after_its_retry_has_succeeded(book, provider, is_block):
+def test_a_failed_request_is_no_longer_red_after_its_retry_has_succeeded(book, provider, is_block):
     provider.say(Refusal(429, "slow down", 0.01), Refusal(429, "slow down", 0.01), Answer(TEXT))
     if is_block:
         run = block_of(book, messages, stream=False)
     else:
         run = book.start(own_agent(ProviderModel(ANTHROPIC, retry=RetryPolicy(max_attempts=3, delay=0.01))), "Hi")
         run.wait()
-    assert "slow down" not in str(run.chat)
+    assert str(run.chat).count("✕ failed, retried") == 2
     assert str(run.timeline).count("failed · ") == 2
     assert "bad" not in tones(run)
 
@@ -211,7 +211,7 @@ def test_mistyped_model_names_remain_as_failed_rows_once_they_are_corrected(book
         run = book.start(host(f"anthropic:{typo}"), "Which month?", cell="ask")
         with pytest.raises(RunHalted):
             run.wait()
-    assert ("no claude-sonet" in str(run.chat), "no claude-sonnnet" in str(run.chat)) == (False, True)
+    assert "no claude-sonnnet" in run.pending()[0].cause
 
     provider.say(Answer(TEXT))
     run = book.start(host(ANTHROPIC), "Which month?", cell="ask")

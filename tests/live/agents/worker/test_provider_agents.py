@@ -46,7 +46,7 @@ async def search(q: str) -> list[str]:
 
 
 @pytest.mark.parametrize("name", [ANTHROPIC, GOOGLE])
-def test_a_request_that_fails_is_made_again_and_stays_in_the_timeline(book, provider, tmp_path, name):
+def test_a_request_that_fails_is_made_again_and_keeps_its_row(book, provider, tmp_path, name):
     provider.say(
         Refusal(429, "slow down", retry_after=0.3),
         Cut(Answer("I look."), 2),
@@ -61,7 +61,7 @@ def test_a_request_that_fails_is_made_again_and_stays_in_the_timeline(book, prov
     in_vain = [record for record in run.journal() if record.kind == "model.failed"]
     assert [failed.retriable for failed in in_vain] == [True, True]
     assert str(run.timeline).count("Request to ") == 2
-    assert "slow down" not in str(run.chat)
+    assert str(run.chat).count("✕ failed, retried") == 2
     assert run.costs().total.requests == 2
     assert run.costs().total.cost > 0
     run.export(tmp_path / "run.jsonl")
