@@ -405,7 +405,8 @@ class Call:
     def permission(self) -> str | None:
         """The id of the approval that allowed the tool for the rest of the run, if the call ran without its own."""
         record = self.events[0].record
-        return getattr(getattr(record, "role", record), "permission", None)
+        declared = vars(record).get("role") or record  # `getattr` is slow if a pydantic model lacks the field
+        return vars(declared).get("permission")
 
     @property
     def is_rejected(self) -> bool:

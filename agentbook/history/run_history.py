@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from heapq import heappop, heappush
 from itertools import chain
 from operator import attrgetter
@@ -35,11 +36,8 @@ from agentbook.durable.journal.records import (
     Record,
     Resolution,
     Role,
-    SagaCompensated,
-    SagaFailed,
     StepAttempt,
     StepError,
-    StepRuling,
     StepSkipped,
     StepStarted,
     StepValue,
@@ -61,6 +59,11 @@ from agentbook.history.totals import EventTally, Totals
 
 _Outcome = tuple[EventKind, JsonValue, ErrorInfo | None]
 _SEQ = attrgetter("seq")
+# A union that is written in a function is built again at each call, and these are needed for every record.
+_WITH_SOURCE = StepValue | ModelResponse | StepError | Answer | Timer
+_INTENTS = ToolIntent | StepAttempt
+_STEP_OUTCOMES = StepValue | StepError
+
 _RESOLVED: dict[str, EventKind] = {
     "happened": "returned",
     "failed": "failed",
@@ -138,7 +141,6 @@ class History:
     """
 
     def __init__(self, records: Iterable[Record] = (), *, is_exported: bool = False) -> None:
-        self._is_exported = is_exported
         self.records: dict[int, Record] = {}
         self.events: list[Event] = []
         self.calls: list[Call] = []
@@ -166,6 +168,14 @@ class History:
         self._by_identity: dict[tuple[object, ...], Call] = {}
         self._roles: dict[str, Role] = {}
         self._sleeps: list[tuple[str, int, Call]] = []  # a heap, by deadline
+        self._new_call = partial(
+            Call,
+            is_exported=is_exported,
+            _requests=self._requests,
+            _origins_of=self._log.origins,
+            _worked_ms=self._tally.worked_ms,
+            _stopped_ms=self._tally.stopped_ms,
+        )
         for record in records:
             self.add(record)
 
@@ -318,15 +328,16 @@ class History:
 
     def _read(self, record: Record) -> Event:
         event = Event(record, self.claims.original(record.claim), usage=paid_usage(record))
-        if isinstance(record, StepSkipped):  # after a cancellation, the last holder writes it under a new claim id
+        # Every record comes here, so this compares kinds: `isinstance` is slow for pydantic models.
+        if record.kind == "step.skipped":  # after a cancellation, the last holder writes it under a new claim id
             event.claim = next(reversed(self.claims.by_id), event.claim)
-        if isinstance(record, Claim):
+        if record.kind == "claim":
             self.claims.add_claim(event, record)
-        elif isinstance(record, Commit | Pause):
+        elif record.kind == "commit" or record.kind == "pause":
             self.claims.endings[event.claim] = record
-        elif isinstance(record, SagaFailed | SagaCompensated):
+        elif record.kind in ("saga.failed", "saga.compensated"):
             self.rollbacks.append(event)
-        elif isinstance(record, StepRuling) and record.ruling == "withdrawn":
+        elif record.kind == "step.ruling" and record.ruling == "withdrawn":
             self._withdraw(record.name)
         else:
             self._add_to_call(event)
@@ -335,7 +346,7 @@ class History:
             add_to_execution(event, event.call, self._log)
         if event.hidden or (event.kind == "interrupted" and event.of != "step"):
             return event  # this includes the resolution with which a holder closes an interrupted tool call
-        if isinstance(record, Resolution):
+        if record.kind == "resolution":
             event.resolution = record
         if record.kind in FENCING and event.kind != "skipped":
             self.claims.add_fence(record)
@@ -360,11 +371,11 @@ class History:
         if event.kind != "started" and event.start is None and call.events:
             event.start = call.start
         has_intent = event.start is not None and isinstance(event.start.record, StepAttempt)
-        if isinstance(record, ModelResponse | Answer | Timer | StepValue | StepError) and not has_intent:
+        if not has_intent and isinstance(record, _WITH_SOURCE):
             call.source = record.source
-        if isinstance(record, ToolIntent | StepAttempt):
+        if isinstance(record, _INTENTS):
             call.done_by = record.once.owner if record.once else None
-        if isinstance(record, StepValue | StepError) and call.kind in ("step", "tool"):
+        if isinstance(record, _STEP_OUTCOMES) and call.kind in ("step", "tool"):
             event.ms = record.ms
             if event.ms is None and event.start and event.start.claim == event.claim:
                 event.ms = event.ms_since(event.start)
@@ -386,9 +397,9 @@ class History:
 
     def _track_sleeps(self, event: Event) -> None:
         record = event.record
-        if isinstance(record, Timer) and event.call is not None:
+        if record.kind == "timer" and event.call is not None:
             heappush(self._sleeps, (record.wake_at, record.seq, event.call))
-        ends_run = isinstance(record, Commit) and record.action in ("complete", "abort")
+        ends_run = record.kind == "commit" and record.action in ("complete", "abort")
         while self._sleeps and (ends_run or self._sleeps[0][0] <= record.at):
             _, _, sleep = heappop(self._sleeps)
             sleep.elapsed = True
@@ -398,17 +409,7 @@ class History:
         identity = (kind, key, *identity)
         call = self._by_identity.get(identity)
         if call is None:
-            call = Call(
-                kind,
-                record.run,
-                key,
-                is_exported=self._is_exported,
-                _requests=self._requests,
-                _origins_of=self._log.origins,
-                _worked_ms=self._tally.worked_ms,
-                _stopped_ms=self._tally.stopped_ms,
-            )
-            self._by_identity[identity] = call
+            call = self._by_identity[identity] = self._new_call(kind, record.run, key)
         return call
 
     def _call_of(self, event: Event) -> Call | None:

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from agentbook.base.usage import NO_USAGE, total_usage
-from agentbook.durable.journal.records import Answer, Claim, Pause, StepRuling, Stopped
 from agentbook.history.calls import Event
 from agentbook.models.messages import FINAL_ANSWER
 
@@ -59,9 +58,9 @@ class EventTally:
         self._add_time(event)
         if event.usage is not None:
             self._usage += event.usage
-        if isinstance(event.record, Claim):
+        if event.record.kind == "claim":
             self._turns = max(self._turns, event.record.iteration + 1)
-        elif isinstance(event.record, Stopped | Pause):
+        elif event.record.kind in ("stopped", "pause"):
             self._stops.setdefault(event.claim, event)
         call = event.call
         if call is None or event.hidden:
@@ -120,12 +119,12 @@ class EventTally:
 
     def _add_time(self, event: Event) -> None:
         record = event.record
-        if not record.at or event.resolution or isinstance(record, StepRuling):
+        if not record.at or event.resolution or record.kind == "step.ruling":
             return
         end = _seconds(record.at)
         begin = self._last_write.get(event.claim, end)
         self._last_write[event.claim] = end
-        if isinstance(record, Answer):
+        if record.kind == "answer":
             return  # a cell keeps its claim while it waits
         if event.ms and event.call and not event.call.source and not event.reuses:
             begin = min(begin, end - event.ms / 1000)  # timestamps are coarser than a call's own measurement

@@ -235,7 +235,7 @@ def _saga_of(moment: Moment) -> str | None:
     call = moment.call or compensated_call(moment)
     if call is None:
         return None
-    enclosing: list[str] = getattr(call.events[0].record, "within", None) or []
+    enclosing: list[str] = vars(call.events[0].record).get("within") or []
     if call.saga is None and call.within is None and enclosing:
         return enclosing[-1]
     return call.saga
@@ -253,7 +253,7 @@ def _concurrent_tasks(event: Event) -> object:
 
 def _fan_out(event: Event) -> object:
     """Identify the `run.parallel` that has made a step, within its claim; None for other calls."""
-    first_step = getattr(event.record, "parallel", None)
+    first_step = vars(event.record).get("parallel")
     if not first_step:
         return None
     return event.claim, first_step
