@@ -6,6 +6,7 @@ rollback has left either. So a list reads the journals of the rows that it shows
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -16,7 +17,7 @@ from agentbook import views
 from agentbook.base.errors import RunEnded, RunNotFound
 from agentbook.base.ids import AGENT_STEP
 from agentbook.durable.journal.reader import read_journal
-from agentbook.durable.journal.records import Commit, InputPlaced
+from agentbook.durable.journal.records import Commit, InputPlaced, Record
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.run_history import History, link_sub_agents
@@ -39,14 +40,14 @@ class FigureReader:
             return None
         with storage.unless_unreadable(run.run), suppress(RunEnded):
             await self._catch_up(run.run, run.step_name)
-            return self._figures(run)
+            return await asyncio.to_thread(self._figures, run)
         return None
 
     async def _catch_up(self, run: str, step: str) -> None:
         history = self._histories.setdefault(run, History())
         start = next(reversed(history.records), 0) + 1
-        for record in await read_journal(self._connection, run, step, start=start):
-            history.add(record)
+        records = await read_journal(self._connection, run, step, start=start)
+        await asyncio.to_thread(_add_all, history, records)  # a long journal would delay this loop's heartbeats
         for child in {call.child for call in history.calls if call.child}:
             await self._catch_up(child, AGENT_STEP)
 
@@ -74,6 +75,11 @@ async def figures_of(connection: Connection, runs: Sequence[str]) -> dict[str, R
             if figures is not None:
                 found[name] = figures
     return found
+
+
+def _add_all(history: History, records: Sequence[Record]) -> None:
+    for record in records:
+        history.add(record)
 
 
 def _latest_follow_up(history: History) -> JsonValue:
