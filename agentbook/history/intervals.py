@@ -26,6 +26,7 @@ from operator import attrgetter
 
 from agentbook.durable.journal.approval_requests import is_restart
 from agentbook.durable.journal.records import Claim, Resolution, StepError, StepValue
+from agentbook.durable.journal.unknown_outcomes import LATE_RESULT
 from agentbook.history.calls import Call, Origin
 from agentbook.history.processes import Handover
 from agentbook.history.run_history import History
@@ -212,6 +213,8 @@ class _IntervalReader:
             if latest.tenure is not tenure:  # as when a new holder has done nothing but ask the reconciler
                 latest = self._add(Interval(moment, tenure, "resolved", event.seq - _BETWEEN))
             latest.resolution = event.resolution
+            if event.resolution.by == LATE_RESULT and latest.origin == "outcome unknown":
+                latest.origin = "resolved"  # as in the timeline
             latest.end = min(latest.end, event.seq)
             return
         origin = moment.history.origin_at(event)

@@ -64,7 +64,7 @@ class CallWords:
         status: the `outcome` of a call that the process has simply run, and otherwise its `origin`.
         long_status: the `status` for a view that has no other place for its reason: ``↻ ran again (safe)``. None if
             the call has simply run.
-        declared: None for a sub-agent, whose own calls are safe or unsafe.
+        declared: None for a sub-agent, whose own calls are safe or unsafe, and for a denied call.
         marks: whatever else a reader should know: ``pretended``.
     """
 
@@ -155,7 +155,7 @@ def describe(
     """
     origin = origin or call.origin
     event = event or call.events[-1]
-    declared = None if call.child else call.replay
+    declared = None if call.child or call.is_denied else call.replay
     is_unfinished = is_in_flight(call, origin, event)
     if is_unfinished and activity == "interrupted":
         origin = "interrupted"

@@ -27,6 +27,7 @@ from agentbook.book.reading.progress import REFRESH_SECONDS
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.consumer import SERVER_ERRORS
 from agentbook.durable.runs.drivers import waits_unannounced
+from agentbook.durable.runs.liveness import has_lost_holder
 from agentbook.durable.runs.run_index import IndexEntry
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.status_words import word_of
@@ -360,6 +361,7 @@ class LiveRuns:
     async def _count_run(self, snapshot: RunSnapshot) -> None:
         run = snapshot.run
         changed = self._tree_changed[run]
+        is_polled = run in self._growing
         self._growing.discard(run)
         reader = self._readers.pop(run, None) or FigureReader(self.book.core.connection)
         figures = await reader.read(snapshot)
@@ -368,3 +370,7 @@ class LiveRuns:
         self._counted[run] = _Counted(changed, figures)
         if run in self._lines:
             self._set_line(self._lines[run].with_figures(figures))
+        if is_polled and not waits_unannounced(snapshot):  # a crash changes no snapshot either
+            no_holder = await has_lost_holder(self.book.core.connection, snapshot)
+            if self._runs.get(run) is snapshot:
+                self._update(run, status_text=word_of(snapshot, no_holder=no_holder))

@@ -258,6 +258,14 @@ async def holding_of(connection: Connection, run: RunSnapshot) -> Holding:
             return "held"  # the holder reconnected and finished its turn
 
 
+async def has_lost_holder(connection: Connection, run: RunSnapshot) -> bool:
+    """Return whether a claim is open, although no process answers for it. Unlike `holding_of`, this does not wait."""
+    claim = await open_claim(connection, run) if run.step.status == "running" else None
+    if claim is None or await ask_holder(connection, run.run, run.step_name) is not None:
+        return False
+    return await open_claim(connection, run) == claim  # or its holder has just ended its turn
+
+
 async def _may_be_reconnecting(connection: Connection, run: RunSnapshot) -> bool:
     outages = connection.outages
     if not (outages.recent or outages.newcomer):

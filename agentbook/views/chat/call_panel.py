@@ -222,7 +222,9 @@ class Panel:
 def _labeled(call: Call, limits: DisplayLimits) -> str:
     """Render the outcome of a call that has only one of its executions, under that one's number."""
     execution = call.executions[0]
-    label = note(f"Execution {execution.number} of {len(execution.call.executions)}: {describe(call).status.text}")
+    unreplayed = [origin for origin in call.origins.values() if origin != "from the journal"]
+    status = describe(call, unreplayed[-1] if unreplayed else None).status
+    label = note(f"Execution {execution.number} of {len(execution.call.executions)}: {status.text}")
     if call.end is None:
         return label + note("It has recorded no result.")
     return label + _outcome(call.end, limits)

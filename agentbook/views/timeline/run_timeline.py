@@ -20,6 +20,8 @@ from agentbook.views.timeline.rows import Row, row_of
 from agentbook.views.timeline.table import shortened
 from agentbook.views.words import joined, plural
 
+# A replay writes no record, so the journal cannot tell which of its steps an edited cell has left out.
+_REPLAY_IN_CELL = "a cell replays only the steps that it still calls"
 _NOT_JOURNALED = "not journaled: a crash repeats the whole turn"
 
 
@@ -80,7 +82,10 @@ class Timeline(RunTree):
         parts.append(words.spent(f"{totals.tokens:,.0f}" if totals.tokens else "", totals.cost))
         if facts.step.unjournaled and not totals.records:
             return joined(*parts, _NOT_JOURNALED)
-        return joined(*parts, plural(totals.records, "record"))
+        parts.append(plural(totals.records, "record"))
+        if facts.in_cell and totals.steps and self.history.handovers:
+            parts.append(_REPLAY_IN_CELL)
+        return joined(*parts)
 
     def __str__(self) -> str:
         return self.to_text()

@@ -14,6 +14,7 @@ from support.delegation import delegating
 from support.processes import wait_until
 
 from agentbook import Agent, Durable, ModelReply, OutcomeUnknown, ResumeHalt, ScriptedModel, tool
+from agentbook.base import failpoints
 from agentbook.book.live.chat_actions import act
 from agentbook.models import ToolRequest
 from agentbook.views.chat.display import render_html
@@ -120,12 +121,16 @@ async def test_an_agent_in_a_cell_can_be_steered_from_its_chat_and_says_when_it_
     assert timeline.head.headline == timeline.rows()[-1].notes[0].text == "needs your answer"
 
 
-def test_a_denied_call_is_shown_as_a_call(book):
+def test_a_denied_call_is_shown_as_a_call_that_has_not_started(book, monkeypatch):
+    reached = []
+    monkeypatch.setattr(failpoints, "_hook", lambda point: reached.append(point.name))
     run = book.start(pydantic_ai.Agent(TestModel(), tools=[pydantic_ai.Tool(find, requires_approval=True)]), "go")
     wait_until(run.pending)
     run.deny(run.pending(DEADLINE)[0].subject, by="Ann")
     run.wait()
-    assert [(each.call, each.note) for each in run.chat.entries if each.call] == [("find(0)", "∅ skipped")]
+    (row,) = (each for each in run.chat.entries if each.call)
+    assert (row.call, row.note, row.declared) == ("find(0)", "∅ skipped", None)
+    assert "inside_tool" not in reached  # a crash laboratory would say that its effect has happened
 
 
 def test_a_conversation_shows_each_message_and_each_typed_answer_once(book):

@@ -17,6 +17,7 @@ from agentbook import (
     SagaAborted,
     ScriptedModel,
     ToolCall,
+    crashlab,
     sub_agent,
     tool,
     workflow,
@@ -144,3 +145,12 @@ def test_no_view_shows_the_step_in_which_an_adapter_notes_a_failure(book):
     with pytest.raises(RunHalted):
         run.wait()
     assert not [shown for shown in tabs(run) if "failed-" in shown]
+
+
+def test_a_run_whose_process_was_killed_is_interrupted_in_every_list(book, row):
+    agent = Agent("desk", model=ScriptedModel(["Done."]))
+    with crashlab.holder(agent, start="r", input="Go.", fault="after_model") as process:
+        process.wait()
+    wait_until(lambda: book.get("r").timeline.head.word == "interrupted")
+    assert book.runs()._repr_mimebundle_()["text/plain"].startswith("runs · 1 interrupted")
+    wait_until(lambda: row()["status_text"] == "interrupted")

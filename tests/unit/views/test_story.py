@@ -21,6 +21,7 @@ from agentbook.durable.journal.records import (
     ToolIntent,
     ToolResult,
 )
+from agentbook.durable.journal.unknown_outcomes import LATE_RESULT
 from agentbook.history.run_history import History
 from agentbook.history.story import call_tree
 from agentbook.views.chat import transcript
@@ -151,9 +152,10 @@ def test_each_execution_stands_in_its_attempt_and_the_panel_has_them_all():
         ("✕ failed", "Declined: "),
         ("↻ ran again (it had failed)", "paid"),
     ]
+    tree["r"].claim("kernel 2", "b")  # its replay is no execution
     history = tree.timeline().history
     result = Panel(history.calls[0], history.calls).live()[0].html
-    assert re.search("Execution 1 of 2: ✕ failed.*Declined.*Execution 2 of 2.*paid", result, re.DOTALL)
+    assert re.search("Execution 1 of 2: ✕ failed.*Declined.*Execution 2 of 2: ↻ ran again.*paid", result, re.DOTALL)
     first, second = (entry for entry in snapshot(tree.chat(), ())["chat"]["entries"] if entry["kind"] == "call")
     assert (first["position"], "paid" in first["html"], second["position"]) == (None, False, "charge")
 
@@ -286,3 +288,22 @@ def test_a_halt_in_a_sub_agent_is_told_once_and_before_the_calls_that_follow_it(
     assert (rows[1], rows[-1]) == ("  1.1/1.1", "  1.1/1.2")
     chat = [row.position if row.panel else row.text.partition(":")[0] for row in tree.chat().rows]
     assert chat == ["1.1", "1.1/1.1", "halted", "pay", "1.1/1.2"]
+
+
+def test_a_late_result_resolves_its_call_in_the_graph_too():
+    story = Story("r")
+    story.claim("kernel 1", "a")
+    intent = story.intent(1, "ship", "unsafe")
+    story.interrupted(intent)
+    story.add(Resolution(of=intent.seq, outcome="happened", value="shipped", by=LATE_RESULT), claim="b" * 32)
+    timeline = build(story.records)
+    assert ("✓ resolved" in str(timeline), "✓ resolved" in str(of_run(timeline))) == (True, True)
+
+
+@pytest.mark.parametrize("in_cell", [False, True])
+def test_the_totals_say_that_a_cell_may_not_have_replayed_every_step(in_cell):
+    story = Story("r")
+    story.claim("kernel 1", "a")
+    story.add(StepValue(name="save", value="old"))
+    story.claim("kernel 2", "b")
+    assert ("still calls" in build(story.records, RunFacts(in_cell=in_cell)).totals) == in_cell
