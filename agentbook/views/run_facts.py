@@ -64,6 +64,7 @@ class RunFacts:
     listens: bool = True
     in_cell: bool = False
     idle_text: str = Driver.idle_text
+    replay_caveat: str = Driver.replay_caveat
     conversation: bool = False
     stoppable: bool = False
     finished: bool = False
@@ -109,6 +110,7 @@ def facts_of(run: RunSnapshot) -> RunFacts:
         listens=run.what in ("agent", "handler"),
         in_cell=run.driver == "cell",
         idle_text=driver_of(run).idle_text,
+        replay_caveat=driver_of(run).replay_caveat,
         conversation=run.conversation,
         stoppable=run.stoppable,
         finished=run.finished,

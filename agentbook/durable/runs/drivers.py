@@ -23,9 +23,15 @@ from agentbook.jetstream.client.connection import Connection
 
 
 class Driver:
-    """Reads a run that workers execute. `idle_text` says what it waits for if its snapshot names nothing."""
+    """Reads a run that workers execute.
+
+    Attributes:
+        idle_text: what the run waits for if its snapshot names nothing.
+        replay_caveat: why a new process may not have replayed every recorded step. A replay leaves no record.
+    """
 
     idle_text = "to be resumed"
+    replay_caveat = ""
 
     async def holding(self, connection: Connection, run: RunSnapshot) -> Holding:
         return await holding_of(connection, run)
@@ -53,6 +59,7 @@ class Driver:
 
 class _CellDriver(Driver):
     idle_text = "for its cell or script to run again"
+    replay_caveat = "a cell replays only the steps that it still calls"
 
     async def holding(self, connection: Connection, run: RunSnapshot) -> Holding:
         return "waiting"  # the run has no tasks, and the next cell checks liveness itself before taking over

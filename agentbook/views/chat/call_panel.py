@@ -15,7 +15,7 @@ from pydantic_core import from_json, to_json
 
 from agentbook.base import codec
 from agentbook.durable.journal.error_locations import without_library_frames
-from agentbook.history.calls import Call, Event
+from agentbook.history.calls import Call, Event, Origin
 from agentbook.history.model_requests import Request
 from agentbook.models.messages import UNKNOWN_CALL, AssistantMessage, Message, ToolMessage, UserMessage
 from agentbook.models.plain_values import as_text
@@ -222,7 +222,7 @@ class Panel:
 def _labeled(call: Call, limits: DisplayLimits) -> str:
     """Render the outcome of a call that has only one of its executions, under that one's number."""
     execution = call.executions[0]
-    unreplayed = [origin for origin in call.origins.values() if origin != "from the journal"]
+    unreplayed: list[Origin] = [origin for origin in call.origins.values() if origin != "from the journal"]
     status = describe(call, unreplayed[-1] if unreplayed else None).status
     label = note(f"Execution {execution.number} of {len(execution.call.executions)}: {status.text}")
     if call.end is None:

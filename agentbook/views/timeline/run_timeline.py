@@ -20,8 +20,6 @@ from agentbook.views.timeline.rows import Row, row_of
 from agentbook.views.timeline.table import shortened
 from agentbook.views.words import joined, plural
 
-# A replay writes no record, so the journal cannot tell which of its steps an edited cell has left out.
-_REPLAY_IN_CELL = "a cell replays only the steps that it still calls"
 _NOT_JOURNALED = "not journaled: a crash repeats the whole turn"
 
 
@@ -83,8 +81,8 @@ class Timeline(RunTree):
         if facts.step.unjournaled and not totals.records:
             return joined(*parts, _NOT_JOURNALED)
         parts.append(plural(totals.records, "record"))
-        if facts.in_cell and totals.steps and self.history.handovers:
-            parts.append(_REPLAY_IN_CELL)
+        if totals.steps and self.history.handovers:
+            parts.append(facts.replay_caveat)
         return joined(*parts)
 
     def __str__(self) -> str:

@@ -154,3 +154,12 @@ def test_a_run_whose_process_was_killed_is_interrupted_in_every_list(book, row):
     wait_until(lambda: book.get("r").timeline.head.word == "interrupted")
     assert book.runs()._repr_mimebundle_()["text/plain"].startswith("runs · 1 interrupted")
     wait_until(lambda: row()["status_text"] == "interrupted")
+
+
+@pytest.mark.anyio
+async def test_the_totals_say_that_an_edited_block_may_not_have_replayed_every_step(new_book):
+    for value, is_warned in (("old", False), ("new", True)):
+        with new_book() as book:
+            async with book.run("r") as run:
+                await run.step("save", str, value, replay="safe")
+            assert ("still calls" in run.handle.timeline.totals) == is_warned

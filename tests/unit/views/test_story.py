@@ -298,12 +298,3 @@ def test_a_late_result_resolves_its_call_in_the_graph_too():
     story.add(Resolution(of=intent.seq, outcome="happened", value="shipped", by=LATE_RESULT), claim="b" * 32)
     timeline = build(story.records)
     assert ("✓ resolved" in str(timeline), "✓ resolved" in str(of_run(timeline))) == (True, True)
-
-
-@pytest.mark.parametrize("in_cell", [False, True])
-def test_the_totals_say_that_a_cell_may_not_have_replayed_every_step(in_cell):
-    story = Story("r")
-    story.claim("kernel 1", "a")
-    story.add(StepValue(name="save", value="old"))
-    story.claim("kernel 2", "b")
-    assert ("still calls" in build(story.records, RunFacts(in_cell=in_cell)).totals) == in_cell
