@@ -17,6 +17,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -72,10 +73,15 @@ class Cell(NamedTuple):
         return {request.partition(" ")[2] for request in shop.requests_in(self.source)}
 
 
-def splits_and_rewords_before_a_save(user: User, action: str, cell: Cell) -> bool:
-    """A cell that is split and reworded before the next save is not recognized."""
-    other = {"split": "edit", "edit": "split"}.get(action)
-    return any((other, work) in user.unsaved for work in cell.work)
+def _touched(user: User, action: str, cell: Cell) -> list[Cell]:
+    return user.cells()[cell.position : cell.position + 2] if action == "merge" else [cell]
+
+
+def splits_or_merges_and_rewords_before_a_save(user: User, action: str, cell: Cell) -> bool:
+    """A cell that is split or merged, and also reworded, before the next save is not recognized."""
+    others = {"split": ["edit"], "merge": ["edit"], "edit": ["split", "merge"]}.get(action, [])
+    works = [work for each in _touched(user, action, cell) for work in each.work]
+    return not user.unsaved.isdisjoint(product(others, works))
 
 
 def runs_a_renumbered_follow_up_alone(user: User, action: str, cell: Cell) -> bool:
@@ -85,11 +91,10 @@ def runs_a_renumbered_follow_up_alone(user: User, action: str, cell: Cell) -> bo
 
 def splits_or_merges_a_named_run(user: User, action: str, cell: Cell) -> bool:
     """The first cell of a `--run` sends a further message after a split or a merge."""
-    touched = user.cells()[cell.position : cell.position + 2] if action == "merge" else [cell]
-    return action in ("split", "merge") and any("--run" in each.source for each in touched)
+    return action in ("split", "merge") and any("--run" in each.source for each in _touched(user, action, cell))
 
 
-LIMITS = (splits_and_rewords_before_a_save, runs_a_renumbered_follow_up_alone, splits_or_merges_a_named_run)
+LIMITS = (splits_or_merges_and_rewords_before_a_save, runs_a_renumbered_follow_up_alone, splits_or_merges_a_named_run)
 """All that the user avoids. Add a limit only if docs/reference/cells.md states it."""
 
 
