@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import nbformat
-from jupyter_client.manager import start_new_kernel
+from nbclient import NotebookClient
 
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded
@@ -49,30 +49,6 @@ def _environment():
     return {name: value for name, value in os.environ.items() if not is_omitted(name)}
 
 
-def _execute(notebook, **options):
-    """Execute all cells, and store their outputs as a front end does. The libraries' environment has no nbclient."""
-    displays = {}
-
-    def receive(message):
-        content = message["content"]
-        display_id = content.get("transient", {}).get("display_id")
-        if message["msg_type"] == "update_display_data":
-            displays[display_id].data = content["data"]
-        elif message["msg_type"] in ("stream", "display_data", "execute_result", "error"):
-            displays[display_id] = nbformat.v4.output_from_msg(message)
-            cell.outputs.append(displays[display_id])
-
-    manager, client = start_new_kernel(startup_timeout=DEADLINE, **options)
-    try:
-        for count, cell in enumerate(notebook.cells, 1):
-            cell.execution_count = count
-            reply = client.execute_interactive(cell.source, allow_stdin=False, output_hook=receive)
-            assert reply["content"]["status"] == "ok", "\n".join(reply["content"]["traceback"])
-    finally:
-        client.stop_channels()
-        manager.shutdown_kernel(now=True)
-
-
 def record(folder, cells):
     """Run a notebook against the stand-in provider, and save it with its outputs. Then switch the provider off."""
     folder.mkdir()
@@ -81,8 +57,9 @@ def record(folder, cells):
     calls = [Answer("", (Call(name, {"order": 42}),)) for name in ("lookup", "refund")]
     provider.say(*calls, Answer("Order 42 is refunded."))
     environment = _environment() | provider.environment | {"AGENTBOOK_SERVER_GRACE": "2"}
+    client = NotebookClient(notebook, startup_timeout=DEADLINE, shutdown_kernel="immediate")
     try:
-        _execute(notebook, cwd=str(folder), env=environment)
+        client.execute(cwd=str(folder), env=environment)
     finally:
         provider.close()
         embedded.down(Settings(dir=folder / ".agentbook"), force=True)
