@@ -236,10 +236,16 @@ class Transport:
         return pong.result()
 
     async def close(self, timeout: float = 2.0) -> None:
+        """Close the connection, even if the caller is cancelled meanwhile."""
+        try:
+            if self._client.is_connected:
+                # Send the last acks and notifications.
+                await self.flush(1)
+        finally:
+            await self._close_client(timeout)
+
+    async def _close_client(self, timeout: float) -> None:
         client = self._client
-        if client.is_connected:
-            # Send the last acks and notifications.
-            await self.flush(1)
         # Discard unsent data. nats-py would try to send it, and stay half closed after the first failure.
         client._pending = []
         client._pending_data_size = 0
@@ -250,10 +256,15 @@ class Transport:
             client._reconnection_task,
             *(subscription._wait_for_msgs_task for subscription in client._subs.values()),
         ]
-        # After a failed TLS handshake, the transport never reports that it is closed.
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
-                await client.close()
+        try:
+            # After a failed TLS handshake, the transport never reports that it is closed.
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout):
+                    await client.close()
+        finally:
+            # nats-py closes the socket last, so a cancellation would leave it open.
+            if isinstance(client._transport, transport.TcpTransport):
+                client._transport.close()
         # nats-py cancels its tasks without awaiting them, so stopping the loop now would cause warnings.
         current = asyncio.current_task()
         alive = [task for task in tasks if task is not None and task is not current and not task.done()]

@@ -1,6 +1,7 @@
 """Every outcome of a publish, against a real server."""
 
 import asyncio
+import itertools
 import time
 from types import SimpleNamespace
 
@@ -11,6 +12,7 @@ from support.nats_servers import NatsServer, deadlines_expire
 
 from agentbook.base.errors import JournalUnavailable, ServerError
 from agentbook.base.settings import Settings
+from agentbook.jetstream.client import transport
 from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.client.messages import Target
 from agentbook.jetstream.client.refusals import (
@@ -335,6 +337,20 @@ async def test_close_waits_for_handler_cleanup(connection, server, settings):
     await begun.wait()
     await mine.close()
     assert ended.is_set()
+
+
+async def test_a_close_that_is_cancelled_at_any_point_closes_the_socket(server, settings):
+    for iterations in itertools.count(1):
+        connection = await connect(server.target, settings)
+        socket = transport._sockets[connection.api.transport._client]
+        closing = asyncio.create_task(connection.close())
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        was_finished = not closing.cancel()
+        await asyncio.wait([closing])
+        assert (connection.api.transport.closed, socket.fileno()) == (True, -1), iterations
+        if was_finished:
+            break
 
 
 def test_no_warnings_when_the_loop_stops_after_close(own_server, capfd):
