@@ -26,7 +26,7 @@ from agentbook.book.live.chat_actions import act, act_on_book
 from agentbook.book.live.fork_actions import compare_with_other, edit_or_fork
 from agentbook.book.live.presenters import CardPresenter, DashboardPresenter, RunViews, Send
 from agentbook.gateway.authorization import PUBLIC, MayRead, MayRun, TheBook, one_per_app, require
-from agentbook.gateway.bodies import JsonRoute, check_values
+from agentbook.gateway.bodies import JsonRoute, Remark, check_values
 from agentbook.gateway.problems import Refused, problem_of
 from agentbook.gateway.resources import handle
 from agentbook.gateway.streams import Chunks, EventStream, encode_event
@@ -54,10 +54,10 @@ class Watched(BaseModel):
     """The content of a page: a run with the tabs that the user has opened, or the dashboard with its filter."""
 
     run: str | None = None
-    tabs: str = ""
+    tabs: str = Field("", pattern=r"^( *(timeline|graph)\b)* *$")  # each tab is answered with a snapshot
     pending: bool = False
     batch: str = ""
-    text: str = ""
+    text: Remark = ""  # each word is looked for in each run
     by: str = ""
     descending: bool = False
     more: int = Field(0, ge=0)
@@ -69,6 +69,9 @@ class ViewMessage(BaseModel, extra="allow"):
     type: str
     id: str
     part: Literal["timeline", "graph"] | None = None
+    record: int | None = None
+    page: int | None = None
+    folded: bool = False
 
 
 class _Shared(Generic[Follower]):

@@ -55,6 +55,7 @@ _FOR_END_USERS = {
     "unsupported_content": "Only text and images can be sent.",
     "empty_message": "This message is empty.",
     "payload_too_large": "This message is too large.",
+    "too_many_messages": "Too many messages were sent at once. Please reload the conversation.",
     "invalid_input": "This message does not have the expected form.",
     "wrong_answer": "This answer does not have the expected form.",
     "already_answered": "This question has already been answered.",

@@ -135,7 +135,7 @@ class WorkflowFunction(Declared):
             value = validate_typed(adapter, data)
             again = validate_typed(adapter, data)
         except ValidationError as error:
-            raise InvalidInput(f"Invalid input for workflow {self.name}: {describe_errors(error)}") from None
+            raise InvalidInput(f"Invalid input for workflow {self.name}: {describe_errors(error):.2000}") from None
         if not codec.same(codec.encode(value, "input"), codec.encode(again, "input")):
             raise InvalidInput(
                 f"The input of workflow {self.name} has a non-deterministic default, such as a new id or the current "

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pydantic_ai
 import pytest
+from ag_ui import core as ui
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from support.deadlines import DEADLINE
 from support.gateways import serve_command
@@ -18,8 +19,9 @@ from support.prerequisites import require_node
 from support.shop_agents import AGENTS, refunded
 
 from agentbook import Agent, OutcomeUnknown, ScriptedModel, ToolCall, tool, workflow
-from agentbook.gateway import tokens
+from agentbook.gateway import agui, tokens
 from agentbook.jetstream.client.streams import INPUTS
+from agentbook.views.events import StreamEvent
 
 WIDGETS = Path(__file__).parents[3] / "widgets"
 
@@ -378,6 +380,67 @@ def test_regenerating_editing_and_a_second_tab_show_what_the_agent_has_read(chat
     assert edited.shown == [*first.shown, "user: b", "assistant: Noted: a, b"]
     assert "differs" in chat("desk", "edits", keep=2, add=[edited.messages[2] | {"content": "x"}]).error
     assert chat("desk", "edits", say="c").shown == [*edited.shown, "user: c", "assistant: Noted: a, b, c"]
+
+
+def test_many_wrong_and_new_messages_are_corrected_with_few_snapshots(chat):
+    def snapshots(seen):
+        return sum(event["type"] == "MESSAGES_SNAPSHOT" for event in seen.events)
+
+    for text in "abc":
+        chat("desk", "snapshots", say=text)
+    delivered = chat("desk", "snapshots", add=[user(text) for text in "defghijk"])
+    forged = [each | {"content": "wrong"} if each["role"] == "assistant" else each for each in delivered.messages]
+    corrected = chat("desk", "snapshots", keep=0, add=forged)
+    assert delivered.shown == corrected.shown == chat("desk", "snapshots", tab="another").shown
+    assert snapshots(corrected) <= 2
+    assert snapshots(delivered) <= 4
+
+
+def test_streamed_text_is_retracted_early_after_each_failed_request():
+    client = agui._Chat("thread", [], set(), tokens.Grant(name="ada", right="talk"))
+    for _ in range(2):
+        for kind in ("token", "model_failed"):
+            list(client.apply(StreamEvent(kind=kind, run="thread", value="Well")))
+        assert client.may_correct_early
+        assert [snapshot.messages for snapshot in client.corrections()] == [[]]
+
+
+def test_ignored_messages_are_not_compared_with_each_other():
+    comparisons = []
+
+    class CountedId(str):
+        __hash__ = str.__hash__
+
+        def __eq__(self, other):
+            comparisons.append(other)
+            return super().__eq__(other)
+
+    history = [ui.UserMessage(id=str(number), content="old") for number in range(100)]
+    client = agui._Chat("thread", history, set(), tokens.Grant(name="ada", right="talk"))
+    client.remove([CountedId(message.id) for message in history])
+    assert len(comparisons) <= 2 * len(history)
+
+
+def test_a_request_with_too_many_new_messages_delivers_none(gateway):
+    messages = [{"id": str(number), **user("a")} for number in range(101)]
+    refused = gateway.http.post("/agui/desk", json={"threadId": "flood", "runId": "r", "messages": messages})
+    assert refused.status_code == 413
+    assert gateway.http.get("/runs/flood").status_code == 404
+
+
+def test_what_a_request_repeats_is_read_from_the_server_once(gateway):
+    def downloaded(**what):
+        statistics = gateway.book.core.connection._transport._client.stats
+        before = statistics["in_bytes"]
+        body = {"threadId": "repeats", "runId": "r", "messages": []}
+        gateway.http.post("/agui/desk", json=body | what).raise_for_status()
+        return statistics["in_bytes"] - before
+
+    downloaded(messages=[{"id": "first", **user("Shoes")}])
+    (asked,) = gateway.book.get("repeats").pending()
+    assert downloaded(resume=[{"interruptId": asked.subject, "status": "resolved", "payload": 42}] * 500) < 200_000
+    large = {"id": "second", **user(" a" * 10_000)}
+    assert downloaded(messages=[large, *[large | user("a")] * 99]) < 1_000_000
 
 
 def test_two_tabs_that_start_a_thread_at_once_are_both_read(gateway):

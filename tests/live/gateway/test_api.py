@@ -14,6 +14,7 @@ from support.deadlines import DEADLINE
 from support.reasons import raises_reason
 
 import agentbook
+from agentbook import workflow
 from agentbook.base.errors import OperationRejected
 from agentbook.durable.runs import control
 from agentbook.gateway.bodies import seconds
@@ -83,6 +84,7 @@ def test_a_run_is_started_once_for_its_id(http):
         ('"input": "\\ud800"', 400, "not JSON"),
         pytest.param('"input": ' + "[" * 5000 + "]" * 5000, 400, "not JSON", id="deep"),
         pytest.param('"labels": {"' + "k" * 5000 + '": ""}', 422, "body.labels", id="label"),
+        pytest.param('"input": {"' + '\\"' * 1001 + '" : []}', 413, "1,000 bytes", id="key"),
     ],
 )
 def test_a_wrong_body_is_refused_with_its_fault(http, rest, status, named):
@@ -103,6 +105,17 @@ def test_every_endpoint_limits_the_number_of_json_values(http, gateway):
     ]:
         assert "100,000 values" in gateway.http.post(path, json=body).text[:500], path
     assert http.post("/runs", json=start | {"input": f'"{many}'}).status_code == 201
+
+
+def test_an_inputs_many_faults_are_not_all_listed(http, gateway):
+    @workflow()
+    async def total(run, numbers: list[int]):
+        return sum(numbers)
+
+    gateway.book.register(total)
+    refused = http.post("/runs", json={"run_id": "faults", "agent": "total", "input": ["a"] * 1000})
+    assert refused.status_code == 422
+    assert len(refused.content) < 3000
 
 
 def test_serialized_looking_value_stays_data(http, gateway):

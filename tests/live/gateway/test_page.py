@@ -165,6 +165,20 @@ def test_a_message_cannot_pass_for_an_answer(gateway):
     assert run.pending()
 
 
+@pytest.mark.parametrize(
+    ("part", "field"), [("graph", "record"), ("graph", "folded"), ("timeline", "record"), ("timeline", "page")]
+)
+def test_a_tabs_invalid_field_is_a_client_error(gateway, part, field):
+    run = gateway.book.start(asking, None)
+    assert send(gateway.http, run.id, "table", part=part, **{field: "x"}).status_code == 422
+
+
+@pytest.mark.parametrize("query", [{"tabs": "graph other"}, {"tabs": "graphgraph"}, {"text": "a " * 1001}])
+def test_a_stream_refuses_a_query_that_would_multiply_its_work(gateway, query):
+    with gateway.http.stream("GET", "/page/stream", params=query) as response:
+        assert response.status_code == 422
+
+
 @pytest.mark.parametrize("depth", [400, 5000])
 def test_deeply_nested_input_is_handled(gateway, depth):
     run = gateway.book.start(asking, None)
