@@ -79,6 +79,8 @@ COLUMNS = (
     "value",
 )
 
+_COPY_AGAIN = "Copy the file again, or export the run again."
+
 _INTEGERS = ("iteration", "attempt", "tokens", "replayed", "process")
 _VALUES = ("output", "error", "action", "reason")
 """For a record that belongs to no call, the column `value` shows the first of these fields that is set."""
@@ -138,11 +140,13 @@ async def exported(connection: Connection, run: str) -> bytes:
     return await asyncio.to_thread(_as_lines, await read_tree_with_state(connection, run))
 
 
-def _as_lines(tree: Iterable[Whole]) -> bytes:
+def _as_lines(tree: Sequence[Whole]) -> bytes:
     lines: list[object] = []
-    for snapshot, records, blobs in tree:
+    for number, (snapshot, records, blobs) in enumerate(tree, 1):
         header = {"agentbook": FORMAT_VERSION, "run": snapshot.run, "writer": this_version()}
-        lines.append(header | {"snapshot": snapshot.model_dump(mode="json")})
+        # For `_is_truncated`. A closing line would do too, but earlier versions would refuse the file.
+        rest = {"last_seq": records[-1].seq if records else None, "later_runs": len(tree) - number}
+        lines.append(header | rest | {"snapshot": snapshot.model_dump(mode="json")})
         lines += [{"blob": digest, "data": base64.b64encode(data).decode()} for digest, data in blobs.items()]
         lines += [{"seq": record.seq, "record": from_json(record.encode())} for record in records]
     return b"".join(to_json(line) + b"\n" for line in lines)
@@ -403,7 +407,9 @@ class LoadedRun(Readable):
     def state_object(self, digest: str) -> bytes:
         """Return a serialized part of the run's state. Raises `JournalError` if the file lacks it."""
         if digest not in self._blobs:
-            raise JournalError(f"The file of run {self.id} is truncated: it lacks a value of the run's state.")
+            raise JournalError(
+                f"The file of run {self.id} is truncated: it lacks a value of the run's state. {_COPY_AGAIN}"
+            )
         return self._blobs[digest]
 
     def state_objects(self, values: Iterable[StoredValue]) -> Objects:
@@ -430,7 +436,7 @@ def load(path: str | Path) -> LoadedRun:
 
     Raises:
         FormatVersion: The file has a format that this version of agentbook cannot read.
-        JournalError: The file is not an exported run, or is corrupt. The message gives the line.
+        JournalError: The file is not an exported run, or is truncated or corrupt.
 
     Example:
         >>> import agentbook
@@ -439,6 +445,7 @@ def load(path: str | Path) -> LoadedRun:
         True
     """
     runs: list[Whole] = []
+    header: Json = {}
     for number, line in _lines(Path(path).expanduser()):
         if "agentbook" not in line and not runs:
             break
@@ -448,8 +455,12 @@ def load(path: str | Path) -> LoadedRun:
             _add_line(runs, line)
         except (ConfigError, ValueError) as error:
             raise JournalError(f"{path}, line {number}: {error}") from None
+        if "agentbook" in line:
+            header = line
     if not runs:
         raise JournalError(f"{path} is not an exported run: its first line is not a header.")
+    if _is_truncated(header, runs[-1]):
+        raise JournalError(f"{path} is truncated: its last lines are missing. {_COPY_AGAIN}")
     missing: set[str] = set()
     for run in runs:
         for record in run.records:
@@ -460,11 +471,19 @@ def load(path: str | Path) -> LoadedRun:
             except (KeyError, TypeError, ValueError):
                 raise JournalError(f"{path}: a large value of record {record.seq} is malformed.") from None
     if missing:
-        raise JournalError(f"{path} is truncated: it lacks {len(missing)} large values.")
+        raise JournalError(f"{path} is truncated: it lacks {len(missing)} large values. {_COPY_AGAIN}")
     root = loaded(runs)
     # Otherwise a file could name an object that it lacks, and a fork would get that from another run of the book.
     root.state_objects(_stored_values(runs, root.state_object))
     return root
+
+
+def _is_truncated(last_header: Json, last_run: Whole) -> bool:
+    """Return True if the last header of a file announces more than follows it. Older headers announce nothing."""
+    if last_header.get("later_runs"):
+        return True
+    last_seq = last_header.get("last_seq")
+    return last_seq is not None and all(record.seq != last_seq for record in last_run.records)
 
 
 def _add_line(runs: list[Whole], line: Json) -> None:
@@ -502,7 +521,7 @@ def _lines(path: Path) -> Iterator[tuple[int, Json]]:
                 parsed = from_json(line)
             except ValueError:
                 raise JournalError(
-                    f"{path}, line {number}: not JSON. The file is truncated or is not an exported run."
+                    f"{path}, line {number}: not JSON. The file is truncated or is not an exported run. {_COPY_AGAIN}"
                 ) from None
             if not isinstance(parsed, dict):
                 raise JournalError(f"{path}, line {number}: not a JSON object")

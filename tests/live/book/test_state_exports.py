@@ -55,6 +55,15 @@ def test_a_file_has_each_state_and_is_refused_if_a_value_is_missing(book, file):
             agentbook.load(file)
 
 
+def test_a_file_that_is_cut_after_any_line_is_refused(file):
+    lines = lines_of(file)
+    assert sum("snapshot" in line for line in lines) == 2
+    for count in range(1, len(lines)):
+        write(file, lines[:count])
+        with pytest.raises(JournalError, match=r"is truncated.*export the run again"):
+            agentbook.load(file)
+
+
 class Payload:
     def __init__(self, marker):
         self.marker = marker
