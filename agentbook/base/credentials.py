@@ -1,4 +1,4 @@
-"""Find the credentials in a request, in a model's settings or in a reply (operations/secrets.md). Pure.
+"""Find the credentials in a request, in a model's settings, in a reply or in an error (operations/secrets.md). Pure.
 
 A credential is recognized by the name of its field, header or query parameter, at any depth. JSON Schemas and the
 content of messages are data, whatever their fields are called, and are never changed.
@@ -57,6 +57,10 @@ _RANDOM = re.compile(r"(?=.*\d)(?=.*[A-Za-z])[\w.+/=~:-]{16,}(?<!\.[a-z]{3})")
 _SHORTEST_KEY = 16  # in the URL of an MCP server
 _SCHEME = re.compile(r"(bearer|basic|token|key|api-?key) +(\S+)", re.IGNORECASE)
 _URL = re.compile(r"([a-z][a-z0-9+.-]*://)(?:([^/?#\s]*)@)?([^?#\s]*)(?:\?([^#\s]*))?(#\S*)?", re.IGNORECASE)
+_QUOTED_LOGIN = re.compile(r'(?<=://)[^/?#\s"\\\ud800-\udfff]+(?=@)')
+_QUOTED_PARAMETER = re.compile(r"(?<=[?&])[\w.-]+=[\w.+/=~:%!$*@|-]+(?<![.:])")
+"""It needs no scheme or host before it, because urllib3 quotes only the path and the query."""
+
 _LABEL = re.compile(r"[A-Za-z][\w.-]{0,39}", re.ASCII)
 
 
@@ -252,6 +256,31 @@ class CredentialFinder:
             # The name is shown wherever the secret was, and a stranger may have chosen it.
             is_showable = _LABEL.fullmatch(name) and value not in name
             self.secrets.setdefault(value, name if is_showable else "credential")
+
+
+def credentials_in_urls(text: str) -> dict[str, str]:
+    """Return the credentials of the URLs that a text quotes, each with the name for its placeholder.
+
+    A value that may be ordinary data is returned together with its context, so it is redacted only in the URL.
+
+    Example:
+        >>> credentials_in_urls("GET /?api_key=s3cr3t-k3y&key=order-1234 through http://ada:sesame@proxy failed.")
+        {'s3cr3t-k3y': 'api_key', 'ada:sesame': 'login', 'key=order-1234': 'key'}
+    """
+    certain = CredentialFinder(guesses=False)
+    with_context: dict[str, str] = {}
+    for login in _QUOTED_LOGIN.findall(text):
+        certain.url(f"https://{login}@host")
+        if ":" in login:
+            with_context[login] = "login"
+    for parameter in _QUOTED_PARAMETER.findall(text):
+        url = f"https://host?{parameter}"
+        if certain.url(url) == url:
+            guessed = CredentialFinder()
+            guessed.url(url)
+            for name in guessed.secrets.values():
+                with_context[parameter] = name
+    return certain.secrets | with_context
 
 
 def server_address(url: str) -> str:

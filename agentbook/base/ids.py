@@ -32,6 +32,9 @@ CELL_REQUEST = "cell:"
 OPENING = ""
 """Stands for a run's input among the request ids of its messages."""
 
+OPERATOR = "$operator"
+"""Stands for the run of an effect that an operator has recorded, and names the folder that holds its result."""
+
 CELL_RECEIPTS = "$cells"
 """The folder of the object store that records which run each notebook cell has addressed. It outlives those runs."""
 

@@ -14,6 +14,9 @@ _CLIENTS = ("openai", "anthropic", "groq")
 _REFUSING = (400, 413, 422)
 """The statuses with which a provider objects to what a request contains."""
 
+_TRANSIENT = (408, 409, 425, 429)
+"""The statuses below 500 after which the same request may succeed."""
+
 
 class ProviderFailure(NamedTuple):
     """What a provider has answered instead of a reply: `reason` is a sentence, and `body` is indented JSON or text."""
@@ -41,17 +44,47 @@ def is_refusal(error: BaseException) -> bool:
     """Return True if an error may mean that a provider objects to the messages of a request."""
     if isinstance(error, ModelError):
         return not error.retriable and error.status in (None, *_REFUSING)  # a filtered reply has no error status
-    fields: Any = error
-    if isinstance(error, loaded_class("google.genai.errors", "APIError")):
-        return fields.code in _REFUSING
-    with_status = [loaded_class(client, "APIStatusError") for client in _CLIENTS]
-    if isinstance(error, (loaded_class("pydantic_ai.exceptions", "ModelHTTPError"), *with_status)):
-        return fields.status_code in _REFUSING
+    status = _status_of(error)
+    if status is not None:
+        return status in _REFUSING
     filtered = (
         loaded_class("pydantic_ai.exceptions", "ContentFilterError"),
         loaded_class("openai", "ContentFilterFinishReasonError"),
     )
     return isinstance(error, filtered)
+
+
+def is_permanent(error: BaseException) -> bool:
+    """Return True if a provider has rejected a request, and would reject the same request again."""
+    if isinstance(error, ModelError):
+        return not error.retriable
+    status = _status_of(error)
+    if status is None:
+        return is_refusal(error)
+    return status >= 400 and not is_transient_status(status)  # an error in a stream arrives after the status 200
+
+
+def is_outage(error: BaseException) -> bool:
+    """Return True if a provider has reported that it cannot serve a request now."""
+    if isinstance(error, ModelError):
+        return error.retriable and error.status is not None
+    status = _status_of(error)
+    return status is not None and is_transient_status(status)
+
+
+def is_transient_status(status: int) -> bool:
+    return status in _TRANSIENT or status >= 500
+
+
+def _status_of(error: BaseException) -> int | None:
+    """Return the HTTP status in an error of Pydantic AI or of a provider's client."""
+    fields: Any = error
+    if isinstance(error, loaded_class("google.genai.errors", "APIError")):
+        return fields.code
+    with_status = [loaded_class(client, "APIStatusError") for client in _CLIENTS]
+    if isinstance(error, (loaded_class("pydantic_ai.exceptions", "ModelHTTPError"), *with_status)):
+        return fields.status_code
+    return None
 
 
 def _of_status(status: int, body: object, *advice: str | None) -> ProviderFailure | None:

@@ -435,7 +435,7 @@ _EffectKey = Annotated[str, typer.Argument(metavar="KEY", help="As shown by `eff
 
 
 def resolve_key(book: Book, key: _EffectKey, *, options: TypedOutcome) -> None:
-    """Record the outcome of an effect key that is unknown, even if its run has ended."""
+    """Record the outcome of an effect key that is unknown, or an effect that a restored book lacks."""
     say(book.core.service.call(operations.resolve_key, book.core, key, **options.keywords()).text)
 
 

@@ -52,7 +52,7 @@ def serve(
     max_body: Annotated[
         int | None, typer.Option(min=1, help="The request size limit in bytes.", show_default="16 MiB")
     ] = None,
-    drain: Annotated[float, typer.Option(min=0, help="Seconds to wait for turns in flight on shutdown.")] = 20.0,
+    drain: Annotated[float, typer.Option(min=0, help="Seconds to wait for calls in flight on shutdown.")] = 20.0,
     access_log: Annotated[bool, typer.Option("--access-log", help="Print a line of JSON for each request.")] = False,
     folder: Folder = None,
     url: Url = None,

@@ -72,7 +72,7 @@ def worker(
     folder: Folder = None,
     url: Url = None,
     engine: Annotated[bool, typer.Option(help="Also run the engine. At least one process must.")] = True,
-    drain: Annotated[float, typer.Option(min=0, help="Seconds to wait for turns in flight on shutdown.")] = 20.0,
+    drain: Annotated[float, typer.Option(min=0, help="Seconds to wait for calls in flight on shutdown.")] = 20.0,
     broken: Annotated[float, typer.Option(min=1, help="Exit after this many seconds of failing to pull tasks.")] = 60.0,
     quiet: Annotated[bool, typer.Option("--quiet", help="Print only errors.")] = False,
 ) -> None:
@@ -80,8 +80,9 @@ def worker(
 
     A worker is one process. To use more cores, start more workers.
 
-    On SIGTERM or Ctrl-C (on Windows also Ctrl-Break) the worker drains: it takes no new tasks, lets turns in flight
-    finish, and releases the rest. A second signal releases all at once. Exit 1 if tasks cannot be pulled.
+    On SIGTERM or Ctrl-C (on Windows also Ctrl-Break) the worker drains: it takes no new tasks and starts no unsafe
+    call, lets the calls in flight finish, and releases its runs to other workers. A second signal releases them at
+    once, which interrupts their calls. Exit 1 if tasks cannot be pulled.
     """
 
     def report(text: str) -> None:

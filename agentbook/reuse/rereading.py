@@ -8,11 +8,11 @@ from typing import cast
 from pydantic import JsonValue
 
 from agentbook.base import codec
-from agentbook.base.codec.exceptions import error_to_stored
 from agentbook.durable.calls.gate import NewCall, NewStep, Use
 from agentbook.durable.journal.records import Finding
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.tool_results import error_info
+from agentbook.durable.journal.wrapped_errors import serialized_error
 from agentbook.reuse.originals import OriginalCall
 
 
@@ -35,7 +35,7 @@ class ReadComparison:
         changed = fields.pop("changed", None)  # it holds models, which the redactor cannot read
         if now.error is not None:
             fields["error"] = error_info(now.error).model_dump(include={"type", "message"})
-            fields["raised"] = error_to_stored(now.error) if self._is_step else None
+            fields["raised"] = serialized_error(now.error) if self._is_step else None
         identity = self._recorded.model_dump(include={"source", "place", "signature"})
         redacted = cast("dict[str, JsonValue]", redactor.value(fields))
         return OriginalCall.model_validate({**identity, **redacted, "changed": changed})

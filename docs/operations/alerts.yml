@@ -31,6 +31,13 @@ groups:
         annotations:
           summary: "{{ $value }} runs need an operator ({{ $labels.reason }}). Run `agentbook pending`."
 
+      # A failed run has ended, so it is not among the halts.
+      - alert: AgentbookRunsFailed
+        expr: max by (job, status) (agentbook_runs{status=~"failed|aborted"} - min_over_time(agentbook_runs[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} runs have {{ $labels.status }} in the last hour. Run `agentbook runs --status {{ $labels.status }}`."
+
       - alert: AgentbookNobodyAnswers
         expr: max by (job, kind) (agentbook_oldest_wait_seconds{kind=~"approval|question"}) > 4 * 3600
         labels: {severity: warning}

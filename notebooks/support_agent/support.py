@@ -6,7 +6,7 @@ import payments
 import shop
 from scripted_model import scripted
 
-from agentbook import Agent, Budget, ToolCall, happened, tool, unknown
+from agentbook import Agent, Budget, RetryPolicy, ToolCall, happened, tool, unknown
 
 APPROVAL_ABOVE_CENTS = 100_00
 
@@ -62,4 +62,6 @@ support = Agent(
     instructions=INSTRUCTIONS,
     tools=[find_order, refund, escalate],
     budget=Budget(max_model_calls=50),
+    # Waits out a few minutes of a provider's outage. After a longer one, the ticket halts until it is resumed.
+    retry=RetryPolicy(max_attempts=6, delay=10, max_delay=120, jitter=0.2),
 )

@@ -27,8 +27,6 @@ REACHED_BY = {
 }
 """What kind of run comes to a failpoint."""
 
-EFFECTS = {"flaky": ["charge"], "reader": [], "order": ["pay", "ship"], "trip": ["flight", "hotel", "full"]}
-
 
 @pytest.mark.rule("at-most-once")
 def test_each_failpoint_of_a_worker_has_its_cells():
@@ -76,7 +74,8 @@ def test_a_worker_that_stops_at_a_failpoint_is_replaced_and_nothing_happens_twic
         victim.process.stdin.close()
         victim.wait(DEADLINE)
         lines = ledger.read_text().splitlines()
-        assert sorted(line.removeprefix("do r/") for line in lines if line.startswith("do ")) == sorted(EFFECTS[name])
+        effects = [line.removeprefix("do r/") for line in lines if line.startswith("do ")]
+        assert sorted(effects) == sorted(stormy.EFFECTS[name])
         # One that had happened and was not recorded happens again.
         undone = dict.fromkeys(line.removeprefix("undo r/") for line in lines if line.startswith("undo "))
         assert list(undone) == (["hotel", "flight"] if name == "trip" else [])

@@ -154,6 +154,8 @@ def test_a_tool_that_takes_its_process_down_each_time_halts_at_the_restart_limit
             assert child.process.returncode == dying.CODE
             deaths += 1
     assert f"restart_limit is {limit}" in short_message(book.get("r").wait)
+    (skipped,) = book.resume_all().skipped
+    assert (skipped.run, "restart limit" in skipped.detail) == ("r", True)
     assert deaths == ledger.count("crash") == limit
     assert [record.kind for record in book.get(dies).journal()][-limit:] == ["claim"] * (limit - 1) + ["commit"]
 

@@ -29,6 +29,7 @@ class DeferredCalls:
         self._calls = calls
         self._settled = settled
         self._unrecorded: dict[str, tuple[str, list[str]]] = {}
+        self._approved: set[str] = set()
 
     def continues(self) -> bool:
         """Return True if the session resumes deferred calls. Raise `OperationRejected` if they were resumed before."""
@@ -60,6 +61,7 @@ class DeferredCalls:
             OperationRejected: (``run_conflict``) the run has acted on another decision about one of the calls.
         """
         self.brought = True
+        self._approved = {id_ for id_, decision in decisions.items() if decision}
         run = self._session.run_id
         recorded = dict(self._session.values(_RESUMED))
         for id_, supplied in {**results, **decisions}.items():
@@ -98,6 +100,19 @@ class DeferredCalls:
                 "caller, who may have approved or denied it since. Restore the tool's need for an approval.",
                 "run_conflict",
             )
+
+    def refuse_to_drop(self, offered: Collection[str]) -> None:
+        """Raise `OperationRejected` if the caller has approved a call that has not started, and whose tool is gone."""
+        session = self._session
+        if session.requests.last_recorded:
+            return
+        for call in self._calls:
+            if call.id in self._approved and call.name not in offered and not session.started_step(call):
+                raise OperationRejected(
+                    f"Call {call.id} is approved, but the agent no longer has the tool {call.name}. The call has not "
+                    f"run. Restore the tool, or deny the call, and continue run {session.run_id} again.",
+                    "run_conflict",
+                )
 
     def returned_for_approval(self, call: AdapterCall) -> bool:
         """Return True if an earlier execution of this session returned the call to the caller for an approval."""

@@ -1,7 +1,8 @@
 """Call a handler, and guarantee that its turn ends with a record or a signal.
 
 This module decides what an exception in user code means. A declared `Failure` fails the run, a retry policy starts
-another attempt, and anything else halts the run until the code is fixed.
+another attempt, and anything else halts the run until the code is fixed. After the last attempt of a policy, a workflow
+or a handler fails, and an agent halts.
 """
 
 from __future__ import annotations
@@ -29,13 +30,15 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.base.halt_messages import DETAIL, EXPIRED_DEADLINE, WithoutMessages, how_to_drop_messages
-from agentbook.base.provider_errors import is_refusal
+from agentbook.base.provider_errors import is_outage, is_permanent, is_refusal
+from agentbook.durable.calls.approval_decision import DroppedCall
 from agentbook.durable.calls.holds import halt_for_other_run
 from agentbook.durable.calls.replay.code_tasks import is_cancelled
 from agentbook.durable.journal.error_locations import is_raised_in_cell, place_in_user_code
 from agentbook.durable.journal.error_outcomes import with_transport_cause
 from agentbook.durable.journal.records import ErrorInfo
 from agentbook.durable.journal.tool_results import as_written, error_info, errors_in
+from agentbook.durable.journal.wrapped_errors import redactor_for
 from agentbook.models.api_keys import without_keys
 from agentbook.models.model import is_forced
 
@@ -65,7 +68,8 @@ async def _attempt(turn: Turn, handler: Callable[[Turn], Awaitable[None]]) -> No
         if turn.claim.id is None:
             raise
         if not await _is_late(turn, error):
-            await turn.halt(error, _explain_journal_error(turn, error))
+            mismatch = error.mismatch if isinstance(error, DroppedCall) else None
+            await turn.halt(error, _explain_journal_error(turn, error), mismatch=mismatch)
     except RunEnded as error:
         # The run that ended may be this one, or another that the handler uses.
         await turn.heartbeat()
@@ -126,7 +130,7 @@ async def _end(turn: Turn, error: BaseException) -> None:
     cause = f"{info.type}: {info.message}".removesuffix(": ")
     explained = with_transport_cause(cause, error)
     if explained != cause:
-        cause = without_keys(explained, {})
+        cause = redactor_for(error).text(without_keys(explained, {}))
     if where:
         cause += f"{DETAIL}raised at {where}"
     if isinstance(error, NotRecorded) and is_forced():  # it has its own advice, and no test resumes a run
@@ -155,6 +159,8 @@ async def _how_to_fix(turn: Turn, error: BaseException, info: ErrorInfo) -> str:
         return EXPIRED_DEADLINE
     if any(map(is_refusal, errors_in(error))) and await _is_at_first_message(turn):
         return _FIRST_MESSAGE_REFUSED
+    if all(map(is_outage, errors_in(error))):
+        return "Wait until the provider accepts requests again. Completed calls are not repeated."
     # An agent keeps the functions that it was created with, so rerunning the fixed cell alone has no effect.
     is_agent_in_cell = turn.task.snapshot.what == "agent" and is_raised_in_cell(info)
     again = " (also rerun the cell that creates the agent)" if is_agent_in_cell else ""
@@ -186,8 +192,13 @@ def _halts_run(turn: Turn, error: BaseException) -> bool:
     """
     if isinstance(error, Signal | JournalError) or _is_declared(error) or _undoes(turn):
         return False
-    retry = turn.task.snapshot.step.retry
-    return retry is None or (not _is_retriable(error) and turn.attempt < retry.max_attempts)
+    run = turn.task.snapshot
+    if run.step.retry is None:
+        return True
+    if turn.attempt < run.step.retry.max_attempts:
+        return not _is_retriable(error)
+    # A failed conversation accepts no further message, so an outage that outlasts the attempts must not end it.
+    return run.what == "agent"
 
 
 def _undoes(turn: Turn) -> bool:
@@ -206,9 +217,9 @@ def _needs_outcomes(turn: Turn, error: BaseException) -> bool:
 
 def _is_retriable(error: BaseException) -> bool:
     """Return True if another attempt may help. agentbook's own errors are deterministic."""
-    if isinstance(error, ModelError):
-        return error.retriable
-    return not isinstance(error, AgentbookError)
+    if all(map(is_permanent, errors_in(error))):  # a group may have the errors of a model and of its fallbacks
+        return False
+    return isinstance(error, ModelError) or not isinstance(error, AgentbookError)
 
 
 def _is_declared(error: BaseException) -> bool:

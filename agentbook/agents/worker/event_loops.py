@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -30,6 +31,7 @@ class Loops:
         cache: The folds of recently written journals. User loop only.
         waiting: By run id, the turns whose code is suspended in this process. User loop only.
         engine: The book's engine, even if that is not running. Service loop only.
+        draining: Set once the book's worker is shutting down. It then takes no task, and starts no unsafe call.
     """
 
     service: Connection
@@ -41,6 +43,7 @@ class Loops:
     cache: FoldCache = field(default_factory=FoldCache)
     waiting: dict[str, Turn] = field(default_factory=dict[str, Turn])
     engine: Engine | None = None
+    draining: threading.Event = field(default_factory=threading.Event)
 
 
 class Within(NamedTuple):

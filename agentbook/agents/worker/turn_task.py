@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -41,6 +42,7 @@ class TurnTask:
         stop: Set if the turn is replayed only to stop its answer (`stopping.py`). Sub-agents inherit it.
         log: Set in a dry run.
         reuse: Sub-agents inherit it, and so does the next turn of the same delivery.
+        is_draining: Returns whether the worker is shutting down. Sub-agents inherit it.
     """
 
     request: JournalRequest
@@ -51,6 +53,7 @@ class TurnTask:
     stop: StopRequest | None = None
     log: ReplayLog | None = None
     reuse: ReusePort = field(kw_only=True)
+    is_draining: Callable[[], bool] = field(default=lambda: False, kw_only=True)
 
     @property
     def place(self) -> Place:

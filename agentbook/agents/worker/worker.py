@@ -74,7 +74,6 @@ class Worker:
         self.known = KnownCode(loops.book)
         self._pulling: dict[str, PullLoop] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._drained = False
         self._registering = asyncio.Lock()
         self._deliveries: dict[TaskDelivery, asyncio.Task[None]] = {}
         self._without_slot: Counter[TaskDelivery] = Counter()  # the count is the number of runs being awaited
@@ -154,7 +153,7 @@ class Worker:
         """Serve runs of this code from any process, replacing any object registered under the same name."""
         self.known.registered[task.name] = task
         await self._withdraw([task.name])
-        if self.known.serves_all(task) and not self._drained:
+        if self.known.serves_all(task) and not self.loops.draining.is_set():
             service = self.loops.service
             subjects = [service.names.serving(task.name, code) for code in (task.code, task.version) if code]
             self._offers[task.name] = [await service.subscribe(subject, self._answer_as_worker) for subject in subjects]
@@ -173,7 +172,7 @@ class Worker:
             await self._pull(kind)
 
     async def _pull(self, kind: str) -> None:
-        if kind in self._pulling or self._drained:
+        if kind in self._pulling or self.loops.draining.is_set():
             return
         loop = PullLoop(self.loops, self._settings, kind, self._slots, self._fetch_seconds, self._take)
         # Use a fresh context: the caller may be another run's code, and every task would inherit that run.
@@ -192,8 +191,11 @@ class Worker:
                 self.known.forget(kind)
 
     async def drain(self, timeout: float) -> bool:
-        """Stop taking tasks for good, and wait up to `timeout` seconds for those in progress. True if all finished."""
-        self._drained = True
+        """Stop taking tasks for good, and wait up to `timeout` seconds for those in progress. True if all finished.
+
+        A run in progress is released after its turn, or before its next unsafe call (internals/runs.md, Draining).
+        """
+        self.loops.draining.set()
         await self._withdraw(self._offers)
         await stop_tasks(*self._tasks.values())
         for delivery in self._deliveries:
@@ -255,7 +257,7 @@ class Worker:
 
     async def _may_continue(self, taken_at: float, delivery: TaskDelivery, code: Runnable, run: RunSnapshot) -> bool:
         """Return True if a delivery may keep its run for another turn. The user loop calls this, so it only reads."""
-        if self._drained or run.type not in self._pulling or delivery in self._without_slot:
+        if self.loops.draining.is_set() or run.type not in self._pulling or delivery in self._without_slot:
             return False
         held_for = time.monotonic() - taken_at
         if held_for > _MAX_TASK_SECONDS:

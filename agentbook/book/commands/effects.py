@@ -57,7 +57,8 @@ class EffectInfo:
         key: The key. None if no journal has its text, as after a purge.
         state: ``done``, ``in an open saga``, ``running`` or ``unknown`` if the key is taken. ``failed``, ``not done``,
             ``compensated`` or ``released`` if a new call may take it.
-        run: The id of the call's run. For a sub-agent, this is the root run.
+        run: The id of the call's run. For a sub-agent, this is the root run. It is ``$operator`` for an effect that an
+            operator has recorded in a restored book.
         call: The name of the tool or step, or None if no journal has it.
         time: When the call took the key (RFC 3339).
         idempotency_key: The key that the call has sent to other services. It stands in for `key` in commands.
@@ -184,7 +185,10 @@ async def _read_info(connection: Connection, token: str, key: str | None) -> Eff
     if intent is not None and intent.once is not None:
         info = replace(info, key=intent.once.key, call=effect_ledger.call_name(intent), subject=call_key(intent))
     if isinstance(state.outcome, Resolution):
-        info = replace(info, resolved_by=state.outcome.by, evidence=state.outcome.evidence)
+        resolution = state.outcome
+        info = replace(
+            info, key=info.key or resolution.effect_key, resolved_by=resolution.by, evidence=resolution.evidence
+        )
     return replace(info, command=await _way_out(connection, state, info.key))
 
 
@@ -243,6 +247,24 @@ async def release_key(connection: Connection, key: str) -> None:
     if not await effect_ledger.release(connection, state):
         raise UsageError(f"Cannot release {key!r}: it has just changed. Check it with `agentbook effects list`.")
     await resume_duplicates_of(connection, state.root)
+
+
+async def record_missing_effect(core: Core, key: str, outcome: StatedOutcome) -> bool:
+    """Record an effect that has happened since the book was copied. Return False if the outcome is no such effect.
+
+    An original book knows all its effects, so an unused key there is more likely a typing error.
+    """
+    connection = core.connection
+    if outcome.outcome != "happened" or not await connection.copy_id():
+        return False
+    token = await _token_of(connection, key)
+    resolution = _redacted_resolution(core, outcome, 0).model_copy(update={"effect_key": core.redactor.text(key)})
+    while True:
+        state = await effect_ledger.read_key(connection, token)
+        if state is not None and state.status not in FREE:
+            return False
+        if await effect_ledger.record(connection, token, state, resolution):
+            return True
 
 
 async def resolve_key(
@@ -369,15 +391,19 @@ async def _resolve_in_ledger(core: Core, state: KeyState, outcome: StatedOutcome
     connection = core.connection
     subject = f"{state.intent.name} ({call_key(state.intent)})" if state.intent else f"of run {state.root}"
     check_age(subject, state.entry.at, min_age, connection.clock)
-    resolution = Resolution(
-        of=state.intent.seq if state.intent else 0,
-        outcome=outcome.outcome,
-        value=core.redactor.value(outcome.value),
-        by=core.redactor.text(outcome.by),
-        evidence=outcome.evidence and core.redactor.text(outcome.evidence),
-        at=timestamp(connection.clock.now()),
-    )
+    resolution = _redacted_resolution(core, outcome, state.intent.seq if state.intent else 0)
     latest = await effect_ledger.read_key(connection, state.token)  # its run may have ended only just now
     is_current = latest is not None and latest.seq == state.seq and latest.status in UNDECIDED
     if not is_current or not await effect_ledger.resolve(connection, state, resolution):
         raise OperationRejected(f"The call {subject} has just got an outcome: see book.effects().", "already_resolved")
+
+
+def _redacted_resolution(core: Core, outcome: StatedOutcome, intent: int) -> Resolution:
+    return Resolution(
+        of=intent,
+        outcome=outcome.outcome,
+        value=core.redactor.value(outcome.value),
+        by=core.redactor.text(outcome.by),
+        evidence=outcome.evidence and core.redactor.text(outcome.evidence),
+        at=timestamp(core.connection.clock.now()),
+    )

@@ -65,6 +65,7 @@ class DurableCall(ABC, Generic[Outcome]):
     A phase returns an outcome or a `Hold` to end the pass, or None to continue with the next phase.
 
     Attributes:
+        is_draining: returns whether the worker is shutting down.
         name: the name of the tool, on every route. For a step that calls no tool, its name in the code.
         policy: the call's options.
         code_key: the call's key if its tool runs code, as `Tool.runs_code` says.
@@ -76,6 +77,7 @@ class DurableCall(ABC, Generic[Outcome]):
     """
 
     writer: Writer
+    is_draining: Callable[[], bool]
     name: str
     policy: CallPolicy
     code_key: str | None = None
@@ -113,6 +115,9 @@ class DurableCall(ABC, Generic[Outcome]):
         if self.is_answered or self.is_resumed:
             return await self.start()
         # This is a new start of the function. To delay it, return a `Hold` here.
+        if self.policy.replay == "unsafe" and self.is_draining():
+            # The end of the drain might interrupt the call. The pause is due at once, and wakes the run elsewhere.
+            return Hold(until=self.writer.clock.now(), reason=f"another worker to start {self.name}")
         if self.code_key is not None:
             distrust = await trust.why_not_start(self.writer, self.code_key, self.name, uses_state=self.policy.state)
             if distrust:

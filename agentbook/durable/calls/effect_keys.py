@@ -18,7 +18,7 @@ from typing import NamedTuple
 from agentbook.base import codec
 from agentbook.base.errors import AlreadyDone, OutcomeUnknown, ToolError, ValueNotJournalable
 from agentbook.base.failpoints import failpoint
-from agentbook.base.ids import root_of
+from agentbook.base.ids import OPERATOR, root_of
 from agentbook.base.notices import notify
 from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.gate import Use
@@ -231,6 +231,9 @@ def _done_duplicate(writer: Writer, effect: Effect, state: KeyState, digests: _D
     by = "" if owner is None else f" by another call, {owner!r}"
     done = f"{key!r} was already done in run {state.root}{by}"
     has_other_arguments = state.entry.arguments != digests.arguments
+    if state.root == OPERATOR:  # who has stated no arguments
+        done = f"an operator has recorded {key!r} as done by another call"
+        has_other_arguments = False
     accepts_others = effect.any_arguments or _is_same_step(writer, effect, digests, state)
     if state.outcome is None or (has_other_arguments and not accepts_others):
         how = "with other arguments" if has_other_arguments else "and its result is purged"

@@ -156,11 +156,12 @@ class _KeyFormatter(string.Formatter):
 
     def format_field(self, value: object, format_spec: str) -> str:
         try:
-            return format(value, format_spec)
+            text = format(value, format_spec)
         except (TypeError, ValueError):
             raise ConfigError(
                 f"Cannot build the effect key: the format {format_spec!r} does not apply to {_described(value)}."
             ) from None
+        return _checked_length(text)  # a remote worker's template could repeat a large value thousands of times
 
 
 def _is_missing(value: object) -> bool:
@@ -221,7 +222,9 @@ def _as_template(key: str, arguments: Mapping[str, object]) -> str:
 
 def _checked_length(key: str) -> str:
     if len(key) > _LONGEST_KEY:
-        raise ConfigError(f"Invalid effect key: it has {len(key)} characters, and the limit is {_LONGEST_KEY}.")
+        raise ConfigError(
+            f"Invalid effect key: it has at least {len(key)} characters, and the limit is {_LONGEST_KEY}."
+        )
     return key
 
 

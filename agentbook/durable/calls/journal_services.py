@@ -52,6 +52,7 @@ class JournalServices:
         earlier_calls: returns the calls in this run's tree that a new call could repeat.
         record_late: records a late result in the background.
         previews: shows viewers what the calls in flight do.
+        is_draining: returns whether the worker is shutting down, so that another one must start the next unsafe call.
     """
 
     host: CodeHost | None = None
@@ -66,6 +67,7 @@ class JournalServices:
     earlier_calls: Callable[[], Awaitable[list[EarlierCall]]] | None = None
     record_late: Callable[[LateResult], None] | None = None
     previews: PreviewPort | None = None
+    is_draining: Callable[[], bool] = lambda: False
 
     def inherited_key(self, key: str) -> str | None:
         """See `CopiesPort.inherited_key`."""

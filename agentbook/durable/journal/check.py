@@ -561,6 +561,8 @@ def _overrides(records: Sequence[Record]) -> Iterator[Violation]:
             case StepAttempt() | StepError():
                 known.add(record.name)
                 completed.discard(record.name)
+            case Question():
+                known.add(key_of_approval(record.id) or record.id)
             case StepRuling() if record.ruling not in ("added", "withdrawn"):
                 retried = record.ruling == "retried"
                 for target in record.steps or [record.was or record.name]:

@@ -20,7 +20,7 @@ from pydantic import BaseModel, JsonValue
 from pydantic_core import from_json
 
 from agentbook.base import codec
-from agentbook.base.ids import new_claim_id, root_of, step_key
+from agentbook.base.ids import OPERATOR, new_claim_id, root_of, step_key
 from agentbook.durable.journal.check import Violation
 from agentbook.durable.journal.fenced_writer import Place, TailMoved, Writer
 from agentbook.durable.journal.fold import Fold, leaves_unknown
@@ -224,6 +224,18 @@ async def resolve(connection: Connection, state: KeyState, resolution: Resolutio
     name = f"{state.entry.run}/resolution-{secrets.token_hex(8)}"
     await connection.blobs.put(name, resolution.model_dump_json(exclude_unset=True).encode())
     return await _settle(connection, state, _resolved_status(resolution), resolution=name)
+
+
+async def record(connection: Connection, token: str, free: KeyState | None, resolution: Resolution) -> bool:
+    """Store the resolution of an effect that no call has had in this book. Return False if a call has taken the key.
+
+    Args:
+        free: the state of the key, or None if it has never been reserved.
+    """
+    entry = KeyEntry(run=OPERATOR, step="main", claim="", after=0, at=resolution.at, arguments="", request="")
+    if free is not None:  # the original book may have sent the next idempotency key, which a release must pass
+        entry = entry.model_copy(update={"generation": free.entry.generation + 1, "releases": free.entry.releases})
+    return await resolve(connection, KeyState(token, entry, free.seq if free else 0, "unknown"), resolution)
 
 
 async def settle_before_purge(connection: Connection, run: str, step: str) -> None:

@@ -12,17 +12,14 @@ from __future__ import annotations
 import errno
 import re
 import socket
-from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import suppress
-from types import ModuleType
-from typing import cast
+from collections.abc import Collection, Iterator
 
 from agentbook.base.codec.exceptions import http_status
 from agentbook.base.errors import NotStarted, OutcomeUnknown, RunHalted, ToolError
 from agentbook.base.optional_libraries import loaded_class
 from agentbook.durable.journal.records import ErrorOutcome
 from agentbook.durable.journal.tool_results import error_info
+from agentbook.durable.journal.wrapped_errors import chain_of, contents_of, members_of, wrapped_by
 
 ErrorTypes = type[BaseException] | tuple[type[BaseException], ...]
 """The type of ``unknown_on`` and ``failed_on``: an exception class, or a tuple of them."""
@@ -127,7 +124,7 @@ def classify(
             return False
         return _is_interruption(link, unknown_errors)
 
-    if any(map(is_unknown, _chain(error, stop_at=is_overridden))):
+    if any(map(is_unknown, chain_of(error, stop_at=is_overridden))):
         return "unknown"
     if _not_started(error) and not isinstance(error, failed_on or ()):
         return "not_started"
@@ -136,7 +133,7 @@ def classify(
 
 def unlink_context(error: BaseException, unrelated: BaseException) -> None:
     """Remove `unrelated` as the `__context__` of every error in a chain, so that `classify` ignores it."""
-    for link in _chain(error):
+    for link in chain_of(error):
         if link.__context__ is unrelated:
             link.__context__ = None
 
@@ -174,62 +171,8 @@ def _names_of(error: BaseException) -> Iterator[str]:
         yield f"{kind.__module__.partition('.')[0]}.{kind.__qualname__}"
 
 
-def _chain(error: BaseException, stop_at: Callable[[BaseException], bool] = lambda _: False) -> Iterator[BaseException]:
-    """Yield an error and every error that it wraps or has as context, once each, even after ``from None``."""
-    seen: set[int] = set()
-    pending: list[BaseException | None] = [error]
-    while pending:
-        link = pending.pop()
-        if link is None or id(link) in seen:
-            continue
-        seen.add(id(link))
-        yield link
-        if not stop_at(link):
-            held = (value for _, value in _contents(link) if isinstance(value, BaseException))
-            pending += [link.__context__, *_wrapped(link), *held]
-
-
-def _contents(error: BaseException, depth: int = 4) -> Iterator[tuple[object, object]]:
-    """Yield the name and value of what an error holds, such as a response, or a list with the error of each attempt.
-
-    The search goes `depth` levels into collections and objects, but not into other errors.
-    """
-    level: list[tuple[object, object]] = [*enumerate(error.args), *vars(error).items()]
-    seen: set[int] = set()
-    for _ in range(depth):
-        yield from level
-        holders = {id(value): value for _, value in level if id(value) not in seen}
-        seen.update(holders)
-        level = []
-        for holder in holders.values():
-            level += _fields(holder)
-
-
-def _fields(holder: object) -> list[tuple[object, object]]:
-    with suppress(Exception):  # it has no attributes, or is a proxy that may raise anything
-        if isinstance(holder, list | tuple | set | deque):
-            return list(enumerate(cast("Iterable[object]", holder)))
-        if isinstance(holder, int | float | str | BaseException | ModuleType | type):
-            return []
-        if isinstance(holder, dict):
-            return list(cast("dict[object, object]", holder).items())
-        return list(vars(holder).items())
-    return []
-
-
-def _wrapped(error: BaseException) -> list[BaseException]:
-    held = (error.__cause__, *_members(error), *error.args, *vars(error).values())
-    return [inner for inner in held if isinstance(inner, BaseException)]
-
-
-def _members(error: BaseException) -> tuple[BaseException, ...]:
-    if not isinstance(error, BaseExceptionGroup):
-        return ()
-    return cast("BaseExceptionGroup[BaseException]", error).exceptions  # pyright: ignore[reportUnnecessaryCast]
-
-
 def _not_started(error: BaseException) -> bool:
-    members = _members(error)
+    members = members_of(error)
     if members:
         return all(map(_not_started, members))
     return isinstance(error, NotStarted) or _is_refused(error)
@@ -242,11 +185,11 @@ def _is_refused(error: BaseException, depth: int = 16) -> bool:
     """
     if isinstance(error, ConnectionRefusedError | socket.gaierror):
         return True
-    if not (isinstance(error, OSError) or _is_transport(error) or _members(error)):
+    if not (isinstance(error, OSError) or _is_transport(error) or members_of(error)):
         return False
     if not depth or _TIMEOUT.search(type(error).__name__):
         return False
-    wrapped = {id(inner): inner for inner in _wrapped(error)}
+    wrapped = {id(inner): inner for inner in wrapped_by(error)}
     if not wrapped:
         return False
     return all(_is_refused(inner, depth - 1) for inner in wrapped.values())
@@ -260,7 +203,7 @@ def _is_transport(error: BaseException) -> bool:
 
 def _has_gateway_status(error: Exception) -> bool:
     """Return whether an error reports such a status. Each client keeps it in another attribute, or only in the text."""
-    statuses = [value for name, value in _contents(error) if isinstance(name, str) and _STATUS_NAME.search(name)]
+    statuses = [value for name, value in contents_of(error) if isinstance(name, str) and _STATUS_NAME.search(name)]
     is_held = any(isinstance(status, int | str) and str(status) in _GATEWAY_STATUSES for status in statuses)
     is_named = _GATEWAY_TEXT.search(error_info(error).message) is not None
     return is_held or is_named or str(http_status(error)) in _GATEWAY_STATUSES
@@ -268,7 +211,7 @@ def _has_gateway_status(error: Exception) -> bool:
 
 def _is_interruption(error: BaseException, unknown_errors: Collection[str]) -> bool:
     if not isinstance(error, Exception):
-        return not _members(error)  # cancelled, interrupted, or an agentbook signal
+        return not members_of(error)  # cancelled, interrupted, or an agentbook signal
     if isinstance(error, OutcomeUnknown | RunHalted | EOFError) or _is_transport(error):
         return True
     if isinstance(error, loaded_class("bdb", "BdbQuit")):
@@ -285,7 +228,7 @@ def _is_interruption(error: BaseException, unknown_errors: Collection[str]) -> b
         return str(error).count("Traceback (most recent call last)") > 1
     if _has_gateway_status(error) or vars(error).get("connection_invalidated") is True:  # SQLAlchemy
         return True
-    if _QUOTED.search(error_info(error).message) and len(list(_chain(error))) == 1:
+    if _QUOTED.search(error_info(error).message) and len(list(chain_of(error))) == 1:
         return True  # only the text is left. A chain is judged by its errors, which `failed_on` may override
     names = set(_names_of(error))
     status = vars(error).get("returncode", 0) if "subprocess.CalledProcessError" in names else 0

@@ -18,6 +18,7 @@ from agentbook.base.clock import Clock
 from agentbook.base.errors import OperationRejected, UsageError
 from agentbook.base.halt_messages import AGENT_OF_FIRST_RELEASE
 from agentbook.base.ids import OTHER_RUN, new_claim_id, step_key
+from agentbook.durable.journal.approval_requests import approval_id
 from agentbook.durable.journal.fenced_writer import Place, TailMoved, Writer
 from agentbook.durable.journal.fold import Facts, Fold, NamedStep
 from agentbook.durable.journal.payloads import filled
@@ -177,7 +178,8 @@ def named_in(fold: Fold, ruling: StepRuling) -> StepRuling:
         if refused is not None and refused.attempted == ruling.name and refused.after:
             return ruling.model_copy(update={"after": refused.after})
         return ruling
-    if ruling.ruling == "removed" and ruling.name in fold.facts.keyed_starts:  # it may have no other record
+    has_start_or_approval = ruling.name in fold.facts.keyed_starts or approval_id(ruling.name) in fold.facts.questions
+    if ruling.ruling == "removed" and has_start_or_approval:  # the call may have no other record
         return ruling.model_copy(update={"was": ruling.name})
     target = ruling.was or ruling.name
     same = [name for name, step in fold.facts.steps.items() if target in (name, step.asked)]

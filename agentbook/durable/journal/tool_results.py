@@ -17,6 +17,8 @@ from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import PastCall
 from agentbook.durable.journal.record_drafts import RecordDraft
 from agentbook.durable.journal.records import Answer, ErrorInfo, Interruption, Replay, ToolResult
+from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.journal.wrapped_errors import redactor_for
 
 _ERROR_CHARACTERS = 16_384
 _FRAMES = 12
@@ -55,21 +57,28 @@ _INPUT_ADVICE = (
 
 def error_info(error: BaseException | str) -> ErrorInfo:
     """Convert an exception or message to an `ErrorInfo`. A `ToolError` is stored as the error that it represents."""
-    if isinstance(error, ToolError):
-        return ErrorInfo(type=error.type, message=shortened(error.message))
     if isinstance(error, str):
         return ErrorInfo(type="Error", message=shortened(error))
+    return _error_info(error, redactor_for(error))
+
+
+def _error_info(error: BaseException, redactor: Redactor) -> ErrorInfo:
+    def stored(text: str) -> str:
+        return shortened(redactor.text(text))  # in this order, because half of a secret would not be recognized
+
+    if isinstance(error, ToolError):
+        return ErrorInfo(type=error.type, message=stored(error.message))
     kind = type(error).__name__
     try:
-        text, trace = _text_and_trace(error)
+        text, trace = _text_and_trace(error, redactor)
         failure = provider_failure(error)
     except Exception as broken:  # noqa: BLE001 - user code: whatever its `__str__` raises must not hide the error itself
         text = trace = f"<str() raised {type(broken).__name__}>"
         failure = None
-    info = ErrorInfo(type=kind, message=shortened(text), traceback=shortened(with_cell_numbers(trace)))
+    info = ErrorInfo(type=kind, message=stored(text), traceback=stored(with_cell_numbers(trace)))
     if failure is None:
         return info
-    return info.model_copy(update={"message": shortened(failure.reason), "body": shortened(failure.body)})
+    return info.model_copy(update={"message": stored(failure.reason), "body": stored(failure.body)})
 
 
 def as_written(error: BaseException) -> str:
@@ -79,13 +88,13 @@ def as_written(error: BaseException) -> str:
     return str(error)
 
 
-def _text_and_trace(error: BaseException) -> tuple[str, str]:
+def _text_and_trace(error: BaseException, redactor: Redactor) -> tuple[str, str]:
     members = errors_in(error)
     if members[0] is error:
         return sharing_advice(error) + as_written(error), "".join(traceback.format_exception(error, limit=-_FRAMES))
     # Sort bugs after declared failures, because a halt shows the last line of user code.
     ordered = sorted(members, key=lambda member: not isinstance(member, Failure))
-    shown = [error_info(member) for member in ordered[-_GROUP_ERRORS:]]
+    shown = [_error_info(member, redactor) for member in ordered[-_GROUP_ERRORS:]]
     texts = [f"{member.type}: {member.message}".removesuffix(": ") for member in shown]
     more = f", last {len(shown)} of {len(members)} errors" if len(members) > len(shown) else ""
     traces = traceback.format_tb(error.__traceback__, limit=-_FRAMES)

@@ -372,6 +372,8 @@ def _for_mismatch(item: Waiting, refused: Mismatch) -> Iterator[PermittedAnswer]
         "added": f"New call: execute {refused.attempted}",
         "removed": f"The code no longer calls {refused.recorded}",
     }
+    if refused.dropped:
+        labels["removed"] = f"Continue without the call of {refused.dropped}"
     if refused.abandoned:
         labels["added"] = f"Execute {refused.attempted} regardless"
         if not item.needs_rerun:

@@ -18,7 +18,7 @@ from pydantic import BaseModel, ValidationError
 from agentbook.base import codec
 from agentbook.base.errors import JournalError, RunNotFound, UsageError
 from agentbook.base.failpoints import failpoint
-from agentbook.base.ids import CELL_RECEIPTS, new_claim_id, root_of
+from agentbook.base.ids import CELL_RECEIPTS, OPERATOR, new_claim_id, root_of
 from agentbook.durable.journal.effect_ledger import settle_before_purge
 from agentbook.durable.journal.fenced_writer import Place, TailMoved, Writer
 from agentbook.durable.journal.fold import Fold
@@ -296,7 +296,7 @@ async def remove_values_without_run(connection: Connection, now: datetime, stray
     """
     found_before = strays.copy()
     strays.clear()
-    known = {CELL_RECEIPTS: True}
+    known = {CELL_RECEIPTS: True, OPERATOR: True}
 
     async def is_orphan(name: str, run: str | None, at: str) -> bool:
         if run is not None and run not in known:

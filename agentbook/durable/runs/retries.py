@@ -17,10 +17,11 @@ class RetryPolicy:
     """How many times a failed turn is attempted, and the delay between attempts.
 
     A new attempt calls models and safe tools again. It never repeats an unsafe call that an earlier attempt started. A
-    permanent failure is not retried, and a failure's ``retry_after`` overrides the backoff.
+    permanent failure, such as a provider's status 400, is not retried. A failure's ``retry_after`` overrides the
+    backoff.
 
-    If the last attempt fails, the run fails. The run halts instead if that attempt ended by timeout or restart limit,
-    or if there is no policy and the error is not a `Failure`.
+    If an agent's last attempt fails, its run halts, as it does without a policy. A workflow or a handler fails instead,
+    unless that attempt ended by timeout or restart limit. A `Failure`, or an error in a saga, never halts a run.
 
     Attributes:
         max_attempts: attempts per turn, including the first.

@@ -217,7 +217,9 @@ def _remark(line: Line) -> Row:
             limit = facts.step.max_attempts
             if limit is not None and record.attempt > limit:
                 limit = None  # a manual retry or a rollback can exceed the policy's limit
-            return Row(f"turn {record.iteration + 1} · {words.attempt(record.attempt, limit)}")
+            # One attempt of another library's agent covers a whole answer, so only its calls know their turn.
+            turn = next((below.call.turn for below in line.below if below.call), record.iteration + 1)
+            return Row(f"turn {turn} · {words.attempt(record.attempt, limit)}")
         case "fence" if line.handover:
             return _fence(line.handover, line)
         case "refused":

@@ -10,9 +10,10 @@ import threading
 import time
 from collections import Counter
 from contextlib import suppress
+from functools import partial
 
 import pytest
-from support.agent_hosts import AGENT_HOSTS, TOKENS, HostedTool
+from support.agent_hosts import AGENT_HOSTS, TOKENS, HostedTool, as_agent
 from support.agents import checkout
 from support.commands import preloaded
 from support.deadlines import DEADLINE, NEVER
@@ -44,6 +45,7 @@ from agentbook.base.settings import Settings
 from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.history.crash_prediction import predict
 from agentbook.history.run_history import History
+from agentbook.testing import assert_replays
 
 
 def steering(test):
@@ -89,7 +91,7 @@ class Shop:
             for calls in self.replies:
                 if (done := done - len(calls)) < 0:
                     return [each if isinstance(each, tuple) else ("pay", {"order": each}) for each in calls]
-            return " ".join(each.content if each.kind == "user" else each.kind for each in entries[1:])
+            return " ".join(each.content if each.kind == "user" else each.kind for each in entries[1:]) or "nothing"
 
         return host(name, model, [HostedTool("pay", self.pay, **dict(policy)), *tools], **options)
 
@@ -339,6 +341,96 @@ def test_an_approval_shows_every_argument_and_covers_one_call(book, host):
         assert item.prompt.count("Dear Sir") == 2000
         (run.approve if "to-bob" in item.prompt else run.deny)(item.subject)
     assert (run.wait(), shop.paid) == ("denied done", ["to-bob"])
+
+
+def deploy(new_book, book, agent):
+    """Replace a book's process by one that has this agent, and return the run ``r`` there."""
+    book.close()
+    successor = new_book()
+    successor.register(agent)
+    return successor.get("r")
+
+
+@pytest.mark.rule("a-deploy-drops-no-approved-call")
+@pytest.mark.parametrize("then", ["roll back", "give up"])
+@pytest.mark.parametrize("is_delegated", [False, True])
+def test_an_approved_call_whose_tool_is_renamed_halts_the_run(new_book, host, is_delegated, then):
+    shop = Shop([1, ("refund", {"order": 2})])
+
+    def version(name):
+        agent = shop.agent(host, [HostedTool(name, shop.pay, approve=True)])
+        return boss(agent) if is_delegated else agent
+
+    old, new = version("refund"), version("pay_back")
+    book = new_book()
+    book.register(old)
+    run = book.start(old, "Pay.", run_id="r")
+    item = approval(run)
+    assert_replays(run, old, strict=False)
+    with pytest.raises(AssertionError, match="A call of refund waits for an approval, but the agent no longer has"):
+        assert_replays(run, new, strict=False)
+
+    run = deploy(new_book, book, new)
+    run.approve(item.subject)
+    message = str(halt(run))
+    assert "A call of refund is approved" in message
+    assert (len(shop.requests), 2 in shop.paid) == (1, False)
+    assert [answer.name for answer in run.pending(0)[0].answers] == ["removed", "resume"]
+    assert "needs your answer" not in str(run.timeline)
+    if then == "roll back":
+        run = deploy(new_book, run.book, old)
+        run.resume()
+        assert (run.wait(), sorted(shop.paid)) == ("done done", [1, 2])
+    else:
+        assert f".override('removed', {item.subject!r})" in message
+        shop.replies = ()  # the model of an HTTP loop is asked again
+        run.override("removed", item.subject)
+        run.wait()
+        assert shop.paid == [1]
+
+
+def test_a_denied_call_needs_no_tool(new_book, host):
+    shop = Shop([("refund", {"order": 2})])
+    old = shop.agent(host, [HostedTool("refund", shop.pay, approve=True)])
+    book = new_book()
+    book.register(old)
+    item = approval(book.start(old, "Pay.", run_id="r"))
+    run = deploy(new_book, book, shop.agent(host))
+    shop.replies = ()
+    run.deny(item.subject)
+    run.wait()
+    assert shop.paid == []
+
+
+def test_the_model_is_told_if_a_call_without_an_approval_or_an_intent_has_lost_its_tool(new_book):
+    shop = Shop([1, ("notify", {"order": 2})])  # an `Agent` starts neither call until the first is approved
+    old = shop.agent(as_agent, [HostedTool("notify", shop.pay)], policy={"approve": True})
+    book = new_book()
+    book.register(old)
+    item = approval(book.start(old, "Pay.", run_id="r"))
+    run = deploy(new_book, book, shop.agent(as_agent, policy={"approve": True}))
+    run.approve(item.subject)
+    assert (run.wait(), shop.paid) == ("done failed", [1])
+
+
+@pytest.mark.rule("a-deploy-drops-no-approved-call")
+@pytest.mark.parametrize("asks_again", [False, True])
+def test_an_http_loop_whose_model_is_asked_again_does_not_end_without_an_approved_call(new_book, asks_again):
+    shop = Shop([1])
+    build = partial(shop.agent, AGENT_HOSTS["openai"], policy={"approve": True})
+    old = build()
+    book = new_book()
+    book.register(old)
+    item = approval(book.start(old, "Pay.", run_id="r"))
+    run = deploy(new_book, book, build(instructions="Be thrifty."))
+    shop.replies = ([2],) if asks_again else ()
+    run.approve(item.subject)
+    if asks_again:
+        wait_until(lambda: [other for other in run.pending(0) if other.subject != item.subject])
+        run.approve(approval(run).subject)
+        assert (run.wait(), shop.paid) == ("done", [2])
+    else:
+        assert "A call of pay is approved, but the agent now answers without it" in str(halt(run))
 
 
 def test_a_cancelled_run_does_not_make_the_call_that_waited(book, host):

@@ -694,6 +694,19 @@ async def test_a_call_that_the_caller_has_approved_is_not_passed_over_when_its_t
     assert (await renamed.run(None, **yes), shop.paid, renamed.paid) == ("go, paid", [5], [])
 
 
+@pytest.mark.rule("a-deploy-drops-no-approved-call")
+@pytest.mark.parametrize("approved", [False, True])
+async def test_the_caller_cannot_approve_a_new_call_whose_tool_is_gone(book, approved):
+    shop = Shop("pay", tool={"requires_approval": True}, output_type=[str, DeferredToolRequests])
+    renamed = Shop("pay", tool={"name": "charge"})
+    left = await shop.agent.run("go", capabilities=[Durable("order")])
+    with raises_reason(OperationRejected, "run_conflict", match="no longer has the tool pay"):
+        await renamed.run(None, **after(left, approve_all=True))
+    then = shop if approved else renamed
+    await then.run(None, **after(left, approvals={left.output.approvals[0].tool_call_id: approved}))
+    assert (shop.paid, renamed.paid) == ([5] * approved, [])
+
+
 async def test_bytes_that_are_no_text_reach_the_model_without_a_warning(book, recwarn):
     shop = Shop("pay")
     shop.paying = lambda: asyncio.sleep(0, b"\xff\xfe")

@@ -200,7 +200,7 @@ def command_options(group: typing.Any) -> dict[str, set[str]]:
         if hasattr(command, "commands"):
             found |= {f"{name} {member}": options for member, options in command_options(command).items()}
         else:
-            found[name] = {option for parameter in command.params for option in parameter.opts}
+            found[name] = {option for each in command.params for option in (*each.opts, *each.secondary_opts)}
     return found
 
 

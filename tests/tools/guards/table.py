@@ -388,7 +388,7 @@ GUARDS = (
     Guard(
         "continue: a draining worker starts no turn",
         "agents/worker/worker.py",
-        "if self._drained or run.type",
+        "if self.loops.draining.is_set() or run.type",
         "if run.type",
         "live/agents/worker/test_continuing.py::test_a_worker_that_takes_no_more_tasks_releases_the_run_after_its_turn[drain]",
     ),

@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeVar, cast
 from pydantic import JsonValue, TypeAdapter
 
 from agentbook.base import codec, tracing
-from agentbook.base.codec.exceptions import error_from_stored, error_to_stored
+from agentbook.base.codec.exceptions import error_from_stored
 from agentbook.base.failpoints import failpoint
 from agentbook.base.ids import call_key
 from agentbook.durable.calls import gate
@@ -28,6 +28,7 @@ from agentbook.durable.journal.model_requests import RequestPart, digest_of, par
 from agentbook.durable.journal.record_drafts import draft
 from agentbook.durable.journal.records import ErrorInfo, FailedRequest, ModelResponse
 from agentbook.durable.journal.tool_results import error_info
+from agentbook.durable.journal.wrapped_errors import serialized_error
 
 Response = TypeVar("Response")
 
@@ -125,7 +126,7 @@ class ModelCalls:
                     model=new.model,
                     error=error_info(error),
                     retriable=False,
-                    raised=error_to_stored(error),
+                    raised=serialized_error(error),
                     started_after=started_after,
                     ms=ms_since(started),
                     **self._writer.fold.request_fields(new.parts),

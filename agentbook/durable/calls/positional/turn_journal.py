@@ -62,6 +62,7 @@ from agentbook.durable.journal.records import (
     Commit,
     ErrorInfo,
     FailedRequest,
+    Mismatch,
     OnUnknown,
     Pause,
     Replay,
@@ -399,17 +400,13 @@ class TurnJournal:
         problem: str | None = None,
         without: WithoutMessages | None = None,
         refused: bool = False,
+        mismatch: Mismatch | None = None,
     ) -> Pause:
         """Pause within the turn. The pause is the holder's last record."""
         head = self.writer.fold.head or 0
         pause = Pause(reason=reason, wait=wait, subjects=[], cause=cause, error=error, head=head)
-        if problem:
-            pause = pause.model_copy(update={"problem": problem})
-        if without:
-            pause = pause.model_copy(update={"without": without})
-        if refused:
-            pause = pause.model_copy(update={"refused": True})
-        return await self._pause(pause)
+        details = {"problem": problem, "without": without, "refused": refused, "mismatch": mismatch}
+        return await self._pause(pause.model_copy(update={name: value for name, value in details.items() if value}))
 
     async def admitted(self) -> None:
         """Wait until the run is not paused. Nothing may be written before that."""

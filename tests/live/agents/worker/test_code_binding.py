@@ -290,7 +290,7 @@ def test_captured_values_are_part_of_the_code_digest():
 def test_a_tool_that_was_offered_and_is_gone_halts_the_run(book):
     run = book.start(clerk("Ada", approve=True), "?", run_id="r")
     wait_until(lambda: run.status == "waiting")
-    with pytest.raises(RunHalted, match="called the tool 'whose'"):
+    with pytest.raises(RunHalted, match="A call of whose waits for an approval"):
         book.start(Agent("clerk", model=looks_it_up), "?", run_id="r").wait()
     book.start(clerk("Ada", approve=True), "?", run_id="r").approve("r.agent.0.1")
     assert run.wait() == "Ada"

@@ -1,13 +1,32 @@
 """A permanent provider error halts a run. After the fix, the run resumes without repeating any call."""
 
 import os
+import re
+from datetime import timedelta
 
+import openai
+import pydantic_ai
 import pytest
+from pydantic_ai.models.openai import OpenAIChatModel
+from pydantic_ai.providers.openai import OpenAIProvider
+from support.library_loops import Setup, openai_loop
+from support.processes import wait_until
 from support.providers.script import Answer, Call, Refusal
 from support.providers.server import KEY
 
-from agentbook import Agent, ProviderModel, RetryPolicy, ScriptedModel, ToolCall, sub_agent, tool
-from agentbook.base.errors import RunFailed, RunHalted, SagaAborted
+from agentbook import (
+    Agent,
+    FunctionAgent,
+    ProviderModel,
+    PydanticAgent,
+    RetryPolicy,
+    ScriptedModel,
+    ToolCall,
+    sub_agent,
+    tool,
+    workflow,
+)
+from agentbook.base.errors import AgentbookError, RunFailed, RunHalted, SagaAborted
 
 CHAT, ANTHROPIC, GOOGLE = "openai-chat:some-local-model", "anthropic:claude-sonnet-5-5", "google:gemini-3.8-flash"
 PAYS = Answer(calls=(Call("pay", {"cents": 5}),))
@@ -77,22 +96,88 @@ def test_a_new_api_key_is_used_on_resume_and_never_written(book, provider, monke
     assert not any(mended in str(record) for record in run.journal())
 
 
+def own_agent(provider, retry):
+    return Agent("clerk", model=ProviderModel(CHAT, retry=RetryPolicy(max_attempts=1)), retry=retry)
+
+
+def pydantic_ai_agent(provider, retry):
+    headers = {"Connection": "close"}  # nothing closes this client
+    client = openai.AsyncOpenAI(base_url=f"{provider.url}/v1", api_key=KEY, max_retries=0, default_headers=headers)
+    model = OpenAIChatModel("some-local-model", provider=OpenAIProvider(openai_client=client))
+    return PydanticAgent(
+        pydantic_ai.Agent(model, name="clerk", tools=[pay.with_options(compensate=None)]), retry=retry, stream=False
+    )
+
+
+def function_agent(provider, retry):
+    def clerk(prompt, history):
+        return openai_loop(prompt, Setup([], provider.url), history)
+
+    return FunctionAgent(clerk, retry=retry)
+
+
+@pytest.mark.rule("an-outage-ends-no-conversation")
+@pytest.mark.parametrize("kind", [own_agent, pydantic_ai_agent, function_agent])
 @pytest.mark.parametrize(
-    ("attempts", "refusal", "ends", "asked"),
-    [(None, AWAY, RunHalted, 3), (2, AWAY, RunFailed, 6), (2, NO_KEY, RunHalted, 1), (1, NO_KEY, RunFailed, 1)],
+    ("attempts", "refusal", "asked"), [(3, Refusal(429), 3), (3, Refusal(400), 1), (3, NO_KEY, 1), (1, NO_KEY, 1)]
 )
-def test_retries_come_first_and_a_run_fails_only_where_a_policy_is_used_up(
-    book, provider, attempts, refusal, ends, asked
+def test_an_agent_halts_after_its_last_attempt_and_a_refusal_is_not_retried(
+    book, provider, kind, attempts, refusal, asked
 ):
-    provider.say(*[refusal] * asked, Answer("Hello."))
-    retry = None if attempts is None else RetryPolicy(max_attempts=attempts, delay=0)
-    run = book.start(clerk(CHAT, retry=retry), "hi")
-    with pytest.raises(ends, match=r"Request to .* failed"):
+    provider.say(Answer("Hello."), *[refusal] * asked, Answer("Tomorrow."), Answer("Bye."))
+    run = book.start(kind(provider, RetryPolicy(max_attempts=attempts, delay=0)), "Hi.", conversation=True)
+    run.wait()
+    run.follow_up("When?")
+    with pytest.raises(AgentbookError) as raised:
         run.wait()
-    assert len(provider.asked) == asked
-    if ends is RunHalted:
-        run.resume()
-        assert run.wait() == "Hello."
+    assert (raised.type, provider.replies()) == (RunHalted, [0, *[1] * asked])
+    assert ("Wait until the provider" in str(raised.value)) == (refusal.status == 429)
+    book.resume_all()
+    assert run.wait() == "Tomorrow."
+    run.follow_up("Thanks.")
+    assert run.wait() == "Bye."
+    assert str(provider.asked[-1].body).count("When?") == 1
+
+
+def test_the_views_count_the_turns_of_a_retried_answer_and_keep_its_message(book, provider):
+    provider.say(PAYS, Answer("Paid."), *[AWAY] * 2, Answer("Tomorrow."))
+    run = book.start(pydantic_ai_agent(provider, RetryPolicy(max_attempts=2, delay=0)), "Pay.", conversation=True)
+    run.wait()
+    run.follow_up("When?")
+    with pytest.raises(RunHalted):
+        run.wait()
+    run.follow_up("Hello?")
+    run.resume()
+    run.wait()
+    assert re.findall(r"you · (.*)", str(run.chat)) == ["turn 3 · follow-up", "turn 3 · attempt 2 · follow-up"]
+    assert re.findall(r"(turn \d) · attempt \d of", str(run.timeline)) == ["turn 3", "turn 3"]
+
+
+@pytest.mark.parametrize("has_policy", [True, False])
+def test_a_failed_request_that_another_process_sends_again_is_not_shown_as_replayed(
+    new_book, clock, provider, has_policy
+):
+    provider.say(AWAY, Answer("Hello."))
+    agent = pydantic_ai_agent(provider, RetryPolicy(delay=60) if has_policy else None)
+    with new_book(clock=clock) as old:
+        run = old.start(agent, "Hi.", run_id="r")
+        wait_until(lambda: run.status in ("waiting", "halted"))
+    clock.advance(timedelta(minutes=2))
+    run = new_book(clock=clock).start(agent, "Hi.", run_id="r")
+    assert run.wait() == "Hello."
+    assert "from the journal" not in str(run.timeline)
+
+
+@pytest.mark.parametrize(("status", "ending", "asked"), [(429, RunFailed, 3), (400, RunHalted, 1)])
+def test_a_workflow_fails_after_its_last_attempt_and_does_not_retry_a_refusal(book, provider, status, ending, asked):
+    @workflow(retry=RetryPolicy(max_attempts=3, delay=0))
+    async def summarize(run, text):
+        return await run.step("ask", lambda: openai_loop(text, Setup([], provider.url)), read_only=True)
+
+    provider.say(*[Refusal(status)] * 3, Answer("Hello."))
+    with pytest.raises(AgentbookError) as raised:
+        book.start(summarize, "Hi.").wait()
+    assert (raised.type, len(provider.asked)) == (ending, asked)
 
 
 def test_a_saga_is_rolled_back(book, provider):

@@ -35,7 +35,7 @@ from agentbook import (
 )
 from agentbook.base.failpoints import set_hook
 from agentbook.durable.journal import effect_ledger
-from agentbook.durable.runs import backups
+from agentbook.durable.runs import backups, retention
 from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.client.streams import JOURNAL
 
@@ -708,11 +708,11 @@ def test_the_audit_finds_a_second_effect(book, monkeypatch, forgery):
     book.purge(second.id)  # or the fixture's audit would fail
 
 
-def test_a_restored_book_knows_the_keys_of_its_backup(new_book, tmp_path):
-    book, bank, file = new_book(), Bank(), tmp_path / "backup.zip"
-    book.start(bank.agent(1), "Pay.").wait()
+def restored(new_book, book, folder, meanwhile):
+    """Back a book up, call `meanwhile`, and return the book as it is restored from that backup."""
+    file = folder / "backup.zip"
     contents = book.core.service.call(backups.backup, book.core.connection, file, "here")
-    book.start(bank.agent(2), "Pay.").wait()
+    meanwhile()
     book.close()
 
     async def restore():
@@ -723,5 +723,38 @@ def test_a_restored_book_knows_the_keys_of_its_backup(new_book, tmp_path):
         await connection.close()
 
     asyncio.run(restore())
-    new_book().start(bank.agent(1, 2), "Pay.").wait()
+    return new_book()
+
+
+def test_a_restored_book_knows_the_keys_of_its_backup(new_book, tmp_path):
+    book, bank = new_book(), Bank()
+    book.start(bank.agent(1), "Pay.").wait()
+    book = restored(new_book, book, tmp_path, meanwhile=lambda: book.start(bank.agent(2), "Pay.").wait())
+    book.start(bank.agent(1, 2), "Pay.").wait()
     assert bank.keys[1:] == [bank.keys[1]] * 2  # order 2 is forgotten, but keeps its idempotency key
+
+
+@pytest.mark.parametrize("was_released", [False, True])
+def test_an_effect_that_an_operator_records_in_a_restored_book_is_not_repeated(new_book, tmp_path, was_released):
+    book, bank = new_book(), Bank()
+    if was_released:
+        book.start(bank.agent(1), "Pay.").wait()
+        book.release("pay:1")
+    book = restored(new_book, book, tmp_path, meanwhile=lambda: book.start(bank.agent(1), "Pay.").wait())
+    payments = len(bank.keys)
+    for _ in range(2):
+        book.resolve_key("pay:1", value="receipt 7", evidence="the statement")
+    strays = set()
+    book.core.service.call(
+        retention.remove_values_without_run, book.core.connection, book.core.connection.clock.now(), strays
+    )
+    run = book.start(bank.agent(1), "Pay.")
+    run.wait()
+    (call,) = [call for call in run.calls() if call.kind == "tool"]
+    assert (len(bank.keys), call.output, strays) == (payments, "receipt 7", set())
+    (effect,) = book.effects()
+    assert (effect.key, effect.state, effect.evidence) == ("pay:1", "done", "the statement")
+
+    book.release("pay:1")
+    book.start(bank.agent(1), "Pay.").wait()
+    assert len(set(bank.keys)) == payments + 1

@@ -19,6 +19,8 @@ from agentbook.durable.journal.error_outcomes import classify
 
 pytestmark = [pytest.mark.anyio]
 
+KEY = "made-up-5c1d9e07b3a2"
+
 
 @pytest.fixture
 async def runs(connection):
@@ -110,10 +112,29 @@ async def test_an_inner_error_is_replayed_with_a_warning_if_only_the_step_import
 def test_a_halt_names_the_cause_of_a_librarys_connection_error(book):
     @agentbook.workflow()
     async def flow(run, _):
-        raise ConnectionError("Connection error.") from httpx2.ProxyError("407 from http://ada:pw@proxy")
+        raise ConnectionError("Connection error.") from httpx2.ProxyError(f"407 from http://ada:pw@proxy?key={KEY}")
 
-    with pytest.raises(RunHalted, match="Connection error: 407 from http://proxy"):
+    with pytest.raises(RunHalted, match=r"Connection error: 407 from http://proxy\?«redacted: key»"):
         book.start(flow).wait()
+
+
+def search(words: str) -> None:
+    try:
+        raise ValueError(f"403 for https://search.example/?api_key={KEY}&q={words}")
+    except ValueError as error:
+        raise LookupError("The search has failed.") from error
+
+
+@pytest.mark.rule("no-credential-in-a-wrapped-error")
+async def test_a_wrapped_error_has_no_credential_live_or_in_a_replay(runs):
+    for _ in ("live", "replay"):
+        run = await runs.holder("pauses")
+        error = await outcome(run.step("search", search, "tea", replay="safe"))
+        assert (
+            repr(error.__cause__) == "ValueError('403 for https://search.example/?api_key=«redacted: api_key»&q=tea')"
+        )
+        await run.step("fallback", runs.does("fallback"))
+    assert runs.starts == ["fallback"]
 
 
 def test_a_response_body_is_redacted_before_it_is_truncated(book):

@@ -135,3 +135,8 @@ def test_converting_arguments_neither_consumes_nor_hides_them():
 def test_a_key_is_part_of_an_agents_code():
     tools = [tool(replay="unsafe", once=once)(pay) for once in (None, "a:{order}", "b:{order}")]
     assert len({Agent("clerk", model=ScriptedModel(["Hi."]), tools=[each]).code for each in tools}) == 3
+
+
+def test_a_template_stops_at_the_first_value_that_is_too_long():
+    with pytest.raises(ConfigError, match="at least 1001 characters"):
+        key_of_call("{order}" * 100, "pay", {"order": "x" * 1001})

@@ -41,6 +41,7 @@ JUSTIFIED_BY = {
     "UsageError: Non-deterministic replay": {PERTURBED, NEW_TRY, UNKNOWN_OUTCOME},
     "RunEnded: Run run is completed": {PERTURBED},  # a child run has outlived the cell
     "The model called the tool": {PERTURBED},
+    "DroppedCall": {PERTURBED},
 }
 """How the reason of each permitted halt starts, and the events of which one must have occurred before."""
 
@@ -185,7 +186,7 @@ def test_a_renamed_tool_of_a_pydantic_ai_agent_does_not_repeat_an_unknown_call()
     Trial("pydantic-ai", 111, features=()).run()
 
 
-def test_a_pydantic_ai_agent_replays_the_denials_and_approval_requests_of_a_removed_tool():
+def test_a_pydantic_ai_agent_replays_the_denials_of_a_removed_tool():
     Trial("pydantic-ai", 453, features=()).run()
 
 
