@@ -32,6 +32,7 @@ jobs:
         job:
           - sudo AGENTBOOK_REQUIRE=root "PATH=$PATH" make soak NAME=chaos MINUTES=120
           - make soak NAME=chaos MINUTES=20 CLUSTER=1
+          - make soak NAME=chaos MINUTES=10 CLUSTER=1 BLOWS='deploy provider'
           - sudo AGENTBOOK_REQUIRE=root "PATH=$PATH" make soak NAME=outages
           - make soak NAME=races
           - make soak NAME=races CLUSTER=1

@@ -42,9 +42,9 @@ generated: setup ## Crash and edit thousands of generated programs, agents, note
 	  tests/unit/adapters/test_pydantic_ai_differential.py tests/crash/test_edited_notebooks.py tests/crash/test_state_histories.py
 
 MINUTES ?= 10
-chaos: setup ## Kill and stall workers and servers at random. Options: MINUTES, RUNS, PACE, SEED, CLUSTER=1 (with partitions).
+chaos: setup ## Kill, stall and deploy workers, and fail servers and the provider. Options: MINUTES, RUNS, PACE, SEED, CLUSTER=1, BLOWS='deploy provider'.
 	$(MODULE) soak.faults.chaos --minutes $(MINUTES) $(if $(RUNS),--runs $(RUNS)) $(if $(PACE),--pace $(PACE)) \
-	  $(SEEDED) $(CLUSTERED) $(ARGS)
+	  $(if $(BLOWS),--blows $(BLOWS) --bad-days) $(SEEDED) $(CLUSTERED) $(ARGS)
 
 ACTIONS ?= 500
 impatient: setup ## Play an impatient user in JupyterLab, for ACTIONS actions. SEED is the first seed. Needs Chromium.

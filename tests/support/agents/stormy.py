@@ -124,6 +124,18 @@ async def trip(run: WorkflowContext, id_: str) -> None:
             await saga.do(name, do, id_, name, undo=undo)
 
 
+@workflow("refund")
+async def refund(run: WorkflowContext, id_: str) -> list[str]:
+    """Two steps race for one effect key, and a third comes late. The last word of a step's name is its effect."""
+    key = f"refund:{id_}"
+    card, wire = await run.parallel(
+        Task("card/refund", do, id_, "refund", once=key),
+        Task("wire/refund", do, id_, "refund", once=key),
+    )
+    await run.step("mail", do, id_, "mail", once=f"mail:{id_}")
+    return [card, wire, await run.step("cash/refund", do, id_, "refund", once=key)]
+
+
 DRAWS = 150
 
 
@@ -161,7 +173,7 @@ def _roll_call(number: int):
 roll_call_2, roll_call_3, roll_call_4 = map(_roll_call, (2, 3, 4))
 """Only the member with that number serves each, so a completed run shows that this worker works."""
 
-KINDS = {each.name: each for each in (payer, desk, reader, flaky, order, trip, tally)}
+KINDS = {each.name: each for each in (payer, desk, reader, flaky, order, trip, refund, tally)}
 SERVED = tuple(f"{__name__}:{name}" for name in KINDS)
 TOLD = ["one", "two", "three", "end"]
 """What readers are told, in this order."""
@@ -176,9 +188,21 @@ def expected(kind: str, run: str) -> object:
         "flaky": "charged",
         "order": ["saw stock", f"{run}/pay", f"{run}/ship"],
         "trip": None,
+        "refund": [f"{run}/refund"] * 3,
         "tally": "booked",
     }[kind]
 
 
-EXACTLY = {"order": ["pay", "ship"], "trip": ["flight", "hotel", "full"]}
-"""Effects of which a person says whether they happened, so that each does once; of the others each may be missing."""
+EFFECTS = {
+    "payer": ["rent-0", "tax-2"],
+    "desk": ["rent-0", "rent-0", "rent-1"],
+    "reader": [],
+    "flaky": ["charge"],
+    "order": ["pay", "ship"],
+    "trip": ["flight", "hotel", "full"],
+    "refund": ["refund", "mail"],
+}
+"""The effects of a run and its sub-agents. Those of a tally depend on its draws."""
+
+UNRESOLVED = ("payer", "desk", "flaky")
+"""These continue after an unknown outcome without an operator, so a crash may leave one of their effects out."""

@@ -1,4 +1,4 @@
-"""`make soak NAME=chaos SEED=… RUNS=… MINUTES=… PACE=… CLUSTER=1`: one line of JSON says what came of it."""
+"""`make soak NAME=chaos SEED=… RUNS=… MINUTES=… PACE=… BLOWS=… CLUSTER=1`: one line of JSON says what came of it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 
 from soak.faults import outages
-from soak.faults.chaos.blows import BAD_DAYS
+from soak.faults.chaos.blows import BAD_DAYS, BLOWS
 from soak.faults.chaos.storm import storm
 from soak.faults.chaos.weather import Weather
 from support import clock_jumps
@@ -27,6 +27,7 @@ def main() -> int:
     parser.add_argument("--parallel", type=int, default=12)
     parser.add_argument("--pace", type=float, default=0.0, help="runs a minute, roughly; 0: no limit")
     parser.add_argument("--cluster", action="store_true", help="three servers with partitions; no bad days")
+    parser.add_argument("--blows", nargs="+", choices=BLOWS, default=BLOWS, help="only these")
     parser.add_argument("--bad-days", nargs="*", choices=BAD_DAYS, default=BAD_DAYS, help="only these, or none")
     parser.add_argument("--longest", type=float, default=Weather(0).longest, help="seconds of the longest bad day")
     parser.add_argument("--keep", action="store_true", help="keep stores, logs and ledger though nothing is wrong")
@@ -46,6 +47,7 @@ def main() -> int:
         given.minutes * 60,
         given.parallel,
         given.cluster,
+        blows=tuple(given.blows),
         bad_days=() if given.cluster else _possible(given.bad_days),
         longest=given.longest,
         pace=given.pace,

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import random
 import shutil
+import signal
 import subprocess
 import threading
 import time
 from pathlib import Path
 
 from soak.faults.chaos.blows import REMOTE, ROLES, Blow, bad_days, blows
+from soak.faults.chaos.service import DRAIN, KINDS, Provider
 from soak.faults.chaos.weather import Report, Times
+from soak.faults.chaos.workers import start_worker, variables
 from soak.faults.outages import OF_THE_DISK, Site, clocks_off, damage, kill, stopped
 from support.agents import stormy
+from support.deadlines import NEVER
 from support.nats_servers import LinkedCluster, NatsServer
 
 from agentbook import Book, crashlab
@@ -30,6 +35,8 @@ Servers = NatsServer | LinkedCluster | Site
 AWAY = (JournalUnavailable, JournalFull, ServerError, TimeoutError)
 """With which a caller is let go while the server cannot serve."""
 
+_WORKERS = [who for who, role in enumerate(ROLES) if role == "worker"]
+
 _BLOWS_A_DAY = 8
 """Blows from one bad day to the next."""
 
@@ -44,9 +51,15 @@ Leaving a cut-off leader takes up to 26 seconds, and replacing a consumer that h
 
 
 class Adversary(threading.Thread):
-    """Deals the blows of a schedule to the fleet and its servers, until it is told to stop."""
+    """Deals the blows of a schedule to the fleet and its servers, until it is told to stop.
 
-    def __init__(self, settings: Settings, servers: Servers, folder: Path, report: Report, times: Times) -> None:
+    Attributes:
+        is_done: set once the last blow is over.
+    """
+
+    def __init__(
+        self, settings: Settings, servers: Servers, provider: Provider, folder: Path, report: Report, times: Times
+    ) -> None:
         super().__init__(name="adversary")
         self._weather = report.weather
         self._report = report
@@ -54,29 +67,38 @@ class Adversary(threading.Thread):
         self._folder = folder
         self._settings = settings
         self._servers = servers
+        self._provider = provider
         self._dealt = report.dealt
+        self.is_done = threading.Event()
         self._calm = threading.Event()
         self._over = threading.Event()
         self._written = 0
         self._log = folder / "blows.log"
+        self._outputs = (folder / "workers" / f"{number}.log" for number in itertools.count())
+        (folder / "workers").mkdir()
         self._members = [self._begin(who, None) for who in range(len(ROLES))]
         self._book = open_book(url_of(servers), settings=settings, engine=False)
 
     def _begin(self, who: int, fault: crashlab.Fault | None) -> HolderProcess:
-        role = ROLES[who]
-        served = (*stormy.SERVED, f"{stormy.__name__}:roll_call_{who}") if role == "worker" else ()
-        return crashlab.holder(
-            *served,
-            engine=role == "engine",
-            settings=self._settings,
-            url=url_of(self._servers, who),
-            fault=fault,
-        )
+        url = url_of(self._servers, who)
+        if ROLES[who] == "engine":
+            return crashlab.holder(settings=self._settings, url=url, fault=fault)
+        # A worker that stalls must have no open pull, which could receive the task of its own takeover.
+        stalls = fault is not None and fault.kind == "stall"
+        options = [
+            f"--types={','.join(KINDS)},roll-call-{who}",
+            f"--concurrency={1 if stalls else self._settings.concurrency}",
+            f"--drain={DRAIN}",
+            f"--broken={NEVER}",  # a restart would hide a worker that is stuck
+            "--engine" if self._weather.is_orderly else "--no-engine",  # no other orderly blow stops an engine
+        ]
+        env = variables(self._settings, url) | self._provider.server.environment
+        return start_worker(options, env, fault, next(self._outputs))
 
     def run(self) -> None:
         days = bad_days(self._weather.seed, self._weather.bad_days)
         try:
-            for number, blow in enumerate(blows(self._weather.seed, cluster=self._weather.cluster)):
+            for number, blow in enumerate(blows(self._weather.seed, self._weather.possible_blows)):
                 self._wait_for(blow.after)
                 if self._calm.is_set():
                     break
@@ -92,6 +114,8 @@ class Adversary(threading.Thread):
                     self._deal(blow)
                 self._times.blow = time.monotonic()
                 self._revive()
+            self._provider.come_back()
+            self.is_done.set()
             # Who was begun with a fault may come to its failpoint only now.
             while not self._over.wait(0.5):
                 self._revive()
@@ -166,7 +190,29 @@ class Adversary(threading.Thread):
                 self._book.core.service.call(step_down, self._book.core.connection, blow.share)
             case "partition":
                 self._partition(random.Random(blow.share))
+            case "deploy":
+                self._deploy()
+            case "provider":
+                # The next blows fall during the outage. `People` ends it when a conversation has no attempt left.
+                self._provider.go_away(429 if blow.share < 0.5 else 503)
         self._dealt[f"{blow.kind} {role}" if blow.kind in ("kill", "stall") else blow.kind] += 1
+
+    def _deploy(self) -> None:
+        """Replace each worker in turn: start its successor, send SIGTERM, and wait for the exit."""
+        for who in _WORKERS:
+            old = self._members[who]
+            self._members[who] = self._begin(who, None)
+            self._members[who].wait_started()
+            with old:
+                old.wait_started()
+                old.process.send_signal(signal.SIGTERM)
+                end = time.monotonic() + _OVERDUE
+                while old.process.poll() is None and time.monotonic() < end:
+                    old.wake()  # it may stall at a failpoint
+                    time.sleep(0.1)
+                code = old.process.poll()
+            if code is None or (code != 0 and self._weather.is_orderly):
+                self._report.violated(f"after SIGTERM, worker {old.pid} has the exit code {code}: {old.ready_file}")
 
     def _bad_day(self, kind: str, dice: random.Random) -> None:
         site, say = self._servers, self._report.say
@@ -261,8 +307,7 @@ class Adversary(threading.Thread):
     def _call_the_roll(self, majority: Book) -> None:
         """Check that every worker completes a run that only it can execute."""
         started = time.monotonic()
-        workers = [who for who, role in enumerate(ROLES) if role == "worker"]
-        absent = {who: majority.start(getattr(stormy, f"roll_call_{who}"), "roll") for who in workers}
+        absent = {who: majority.start(getattr(stormy, f"roll_call_{who}"), "roll") for who in _WORKERS}
         while absent and time.monotonic() < started + _RESUME_SECONDS:
             time.sleep(0.5)
             self._revive()

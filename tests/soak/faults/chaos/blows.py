@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, get_args
 
 from soak.faults.outages import OUTAGES
 
@@ -19,10 +19,17 @@ REMOTE = (1, 3, 4)
 
 BAD_DAYS = (*OUTAGES, "supervisor-killed", "all-stopped", "clock-jumps", "folder-copied", "consumer-damaged")
 
-Kind = Literal["kill", "stall", "duplicate", "server", "leader", "partition"]
+Kind = Literal["kill", "stall", "duplicate", "server", "leader", "partition", "deploy", "provider"]
 
-_ONE: tuple[Kind, ...] = ("kill", "kill", "kill", "stall", "stall", "duplicate", "server")
-_CLUSTER: tuple[Kind, ...] = (*_ONE, "leader", "leader", "partition")
+BLOWS: tuple[Kind, ...] = get_args(Kind)
+
+ORDERLY: tuple[Kind, ...] = ("deploy", "provider")
+"""The blows that crash nothing, and so must leave no outcome unknown."""
+
+OF_A_CLUSTER: tuple[Kind, ...] = ("leader", "partition")
+
+_WEIGHTS = {"kill": 6, "stall": 4, "duplicate": 2, "server": 2, "leader": 4, "partition": 2, "deploy": 1, "provider": 1}
+"""How often each kind is drawn. A deploy is rare, because it takes as long as ten kills."""
 _AT = {
     "engine": ("after_save", "after_timers", "after_wake"),
     "worker": (
@@ -39,7 +46,7 @@ class Blow:
     Attributes:
         after: how many records are written before it falls.
         who: the place in `ROLES` of the member that is struck.
-        share: a number from 0 to 1: for how long, or at which server, stream or event.
+        share: a number from 0 to 1: for how long, or at which server, stream or event, or with which status.
         fault: what happens to whoever comes in place of a member that was killed, and at which failpoint.
     """
 
@@ -50,11 +57,11 @@ class Blow:
     fault: Fault | None
 
 
-def blows(seed: int, *, cluster: bool) -> Iterator[Blow]:
+def blows(seed: int, kinds: tuple[Kind, ...]) -> Iterator[Blow]:
     """The schedule of a seed, without an end."""
     rng = random.Random(seed)
     while True:
-        kind = rng.choice(_CLUSTER if cluster else _ONE)
+        [kind] = rng.choices(kinds, [_WEIGHTS[kind] for kind in kinds])
         after, who, share = rng.randint(3, 12), rng.randrange(len(ROLES)), rng.random()
         fault = Fault(rng.choice(_AT[ROLES[who]]), rng.choice(("crash", "stall")), nth=rng.randint(1, 25))
         yield Blow(kind, after, who, share, fault if rng.random() < 0.5 else None)

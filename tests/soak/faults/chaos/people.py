@@ -11,18 +11,29 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from soak.faults.chaos import service
 from soak.faults.chaos.adversary import AWAY
-from soak.faults.chaos.weather import Report, Times
+from soak.faults.chaos.weather import Report, Times, Weather
+from soak.faults.chaos.workers import variables
 from support.agents import stormy
+from support.commands import run_agentbook
 
 from agentbook import RunCancelledError, SagaAborted
 from agentbook.base.errors import AgentbookError, RunEnded
-from agentbook.book import Run
+from agentbook.book import Run, RunInfo, Waiting
 from agentbook.book.runtime.definitions import first_snapshot
-from agentbook.durable.journal.records import Claim, Record, StepAttempt, StepError, StepValue, ToolIntent, ToolResult
+from agentbook.durable.journal.records import (
+    Claim,
+    Commit,
+    Record,
+    StepAttempt,
+    StepError,
+    StepValue,
+    ToolIntent,
+    ToolResult,
+)
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import waiting_in
-from agentbook.durable.runs.pending_items import Waiting
 from agentbook.jetstream.client.streams import JOURNAL
 
 STUCK = 240.0
@@ -66,7 +77,7 @@ class Cast:
 
     Attributes:
         cancels: seconds after its start at which it is cancelled, None for never.
-        told: how much of `stormy.TOLD` a reader was told.
+        told: how much of `stormy.TOLD` a reader was told, or of `service.MESSAGES` a chat.
     """
 
     run: str
@@ -77,25 +88,36 @@ class Cast:
     cancelled: bool = False
 
 
-def cast_of(seed: int, number: int) -> Cast:
-    rng = random.Random(f"{seed} {number}")
-    kind = rng.choice(sorted(stormy.KINDS))
-    return Cast(f"r{number}", kind, rng.uniform(0.2, 6.0) if rng.random() < 0.2 else None)
+def cast_of(weather: Weather, number: int) -> Cast:
+    rng = random.Random(f"{weather.seed} {number}")
+    kind = rng.choice(sorted(service.KINDS))
+    is_cancelled = rng.random() < 0.2 and not weather.is_orderly
+    return Cast(f"r{number}", kind, rng.uniform(0.2, 6.0) if is_cancelled else None)
 
 
 class People:
-    """Whoever starts runs, tells them something, cancels them, and says how calls ended of which nobody knows."""
+    """The users and the operator: they start runs, send messages, cancel runs and resolve unknown outcomes.
 
-    def __init__(self, book, folder: Path, report: Report, times: Times) -> None:
+    Attributes:
+        halted: in an orderly storm, the conversations that wait for `resume_all`. They are not in `casts` meanwhile.
+    """
+
+    def __init__(
+        self, book, url: str | None, provider: service.Provider, folder: Path, report: Report, times: Times
+    ) -> None:
         self._weather = report.weather
         self._times = times
         self._book = book
+        self._url = url
+        self._provider = provider
         self._folder = folder
         self._ledger = Ledger(folder / "ledger", report)
         self._report = report
         self._begun = 0
         self._asked: dict[tuple[str, str, str], float] = {}
         self.casts: dict[str, Cast] = {}
+        self._has_resumed = False
+        self.halted: dict[str, Cast] = {}
         self.kept: list[str] = []
         self.purged: list[str] = []
 
@@ -107,9 +129,11 @@ class People:
             batch = self._weather.parallel - len(self.casts)
             self._times.next_batch = time.monotonic() + 60 * batch / self._weather.pace
         while len(self.casts) < self._weather.parallel and not self.all_begun:
-            cast = cast_of(self._weather.seed, self._begun)
-            what = stormy.KINDS[cast.kind]
-            snapshot = first_snapshot(what, cast.run, cast.run, book=self._book.core.id)
+            cast = cast_of(self._weather, self._begun)
+            what = service.KINDS[cast.kind]
+            snapshot = first_snapshot(
+                what, cast.run, cast.run, book=self._book.core.id, conversation=cast.kind == "chat"
+            )
             self._patiently(
                 lambda snapshot=snapshot: self._book.core.service.call(self._book._starter.create, snapshot)
             )
@@ -129,8 +153,10 @@ class People:
         for cast in list(self.casts.values()):
             run = Run(self._book, cast.run)
             info = self._patiently(lambda run=run: run.info)
-            if info.status == "halted":
-                halted.append(run)
+            is_outage = service.OUTAGE in (info.cause or "")
+            if is_outage and (info.status == "halted" or info.ended is not None):
+                self._report.outlasted += 1
+                self._provider.come_back()
             if info.ended is not None:
                 del self.casts[cast.run]
                 self._report.ended[f"{cast.kind} {info.status}"] += 1
@@ -140,9 +166,17 @@ class People:
                 del self.casts[cast.run]
                 self._report.violated(f"{cast} is stuck: {info}")
                 self._keep_journal(run)
+            elif info.status == "halted" and self._weather.is_orderly:
+                self._set_aside(cast, run, info)
             elif cast.cancels is not None and not cast.cancelled and time.monotonic() > cast.begun + cast.cancels:
                 cast.cancelled = True
                 self._patiently(run.cancel)
+            elif info.status == "halted" and is_outage:
+                self._patiently(run.resume)
+            elif info.status == "halted":
+                halted.append(run)
+            elif cast.kind == "chat" and info.status == "waiting":
+                self._converse(cast, run)
             elif cast.kind == "reader" and cast.told < len(stormy.TOLD):
                 said, id_ = stormy.TOLD[cast.told], f"{cast.run}-{cast.told}"
                 with contextlib.suppress(RunEnded):
@@ -152,12 +186,45 @@ class People:
         for run in halted:
             self._answer(run)
 
+    def _converse(self, cast: Cast, run: Run) -> None:
+        """Send the next message once the last one is answered. After the last answer, close the conversation."""
+        if len(answers_in(self._patiently(run.journal))) <= cast.told:
+            return
+        if cast.told == len(service.MESSAGES):
+            self._patiently(run.cancel)
+            return
+        message = service.MESSAGES[cast.told]
+        with contextlib.suppress(RunEnded):
+            self._patiently(lambda: run.follow_up(message, request_id=message))
+        cast.told += 1
+
+    def _set_aside(self, cast: Cast, run: Run, info: RunInfo) -> None:
+        """Leave a halted run of an orderly storm alone. Only the provider may halt one, before `resume_all`."""
+        del self.casts[cast.run]
+        if service.OUTAGE in (info.cause or "") and not self._has_resumed:
+            self.halted[cast.run] = cast
+            return
+        pending = [f"{item.kind} {item.name}: {item.cause}" for item in self._patiently(lambda: run.pending(0))]
+        self._report.violated(f"{cast} has halted: {pending}")
+        self._keep_journal(run)
+        self._patiently(run.cancel)  # so that `resume_all` does not find it
+
+    def resume_all(self) -> None:
+        """Run `agentbook resume --all`, after which every halted conversation must come to its end."""
+        self._report.say(f"resume --all, for {len(self.halted)} conversations")
+        self._has_resumed = True
+        command = run_agentbook("resume", "--all", env=variables(self._book.settings, self._url))
+        if command.returncode != 0:
+            self._report.violated(f"resume --all has failed: {command.stdout}{command.stderr}")
+        self._times.blow = time.monotonic()  # the time after which a run is stuck starts again
+        self.casts, self.halted = self.halted, {}
+
     def _answer(self, run: Run) -> None:
         """Say what the ledger says; that nothing happened, only once whoever may still be at it has had the time."""
         for each in self._patiently(lambda: self._book.core.service.call(halts, self._book.core.connection, run.id)):
             asked = self._asked.setdefault((run.id, each.subject, each.since), time.monotonic())
             certain = time.monotonic() > max(asked, self._times.bad_day) + 2 * self._weather.ack_wait + 4
-            name = each.name.rpartition("/")[2]
+            name = each.input["name"] if each.name.startswith("send") else each.name.rpartition("/")[2]
             happened = ("do", name) in self._ledger.of(each.run)
             if not (happened or certain):
                 continue
@@ -177,19 +244,31 @@ class People:
             violations.append(f"{cast}: {report}")
         done = self._ledger.of(cast.run)
         effects = [name for what, name in done if what == "do"]
-        if status == "completed":
+        records = self._patiently(run.journal)
+        if cast.kind == "chat" and status == "cancelled":
+            answers, expected = answers_in(records), service.answers(cast.run)
+            if answers != (expected[: len(answers)] if cast.cancelled else expected):
+                violations.append(f"{cast}: answered {answers}")
+        elif status == "completed":
             answer = self._patiently(lambda: run.wait(30))
             if answer != stormy.expected(cast.kind, cast.run) or cast.kind == "trip":
                 violations.append(f"{cast}: answered {answer!r}")
         elif (cast.kind, status) != ("trip", "aborted") and not (cast.cancelled and status == "cancelled"):
             violations.append(f"{cast}: {status}: {self._why(run)}")
-        if not cast.cancelled and cast.kind in stormy.EXACTLY and sorted(effects) != sorted(stormy.EXACTLY[cast.kind]):
+        may_lack = cast.cancelled or (cast.kind in stormy.UNRESOLVED and not self._weather.is_orderly)
+        names = sorted(effect.rpartition("/")[2] for effect in effects)
+        if not may_lack and cast.kind in service.EFFECTS and names != sorted(service.EFFECTS[cast.kind]):
             violations.append(f"{cast}: {status}, but what happened is {done}")
         if cast.kind == "trip":
-            undone = list(dict.fromkeys(name for what, name in done if what == "undo"))
+            undone = [name for what, name in done if what == "undo"]
+            if not self._weather.is_orderly:
+                undone = list(dict.fromkeys(undone))  # a crash may repeat a compensation
             if undone != [name for name in reversed(effects) if name != "full"]:
                 violations.append(f"{cast}: {status}, undone is {undone} of {effects}")
-        records = self._patiently(run.journal)
+        if self._weather.is_orderly:
+            violations += [f"{cast}: {item.kind} {item.name}" for item in self._patiently(lambda: run.pending(0))]
+            if any(isinstance(record, Commit) and record.reason == "restart_limit" for record in records):
+                violations.append(f"{cast}: an attempt has ended at the restart limit")
         if cast.kind == "tally":
             booked = stormy.booked(records)
             if effects != (booked[: len(effects)] if cast.cancelled else booked):
@@ -243,6 +322,11 @@ class People:
         for run in self.purged:
             if left.get(run, 0) > 1:
                 self._report.violated(f"{run}: {left[run]} records came back after its purge")
+
+
+def answers_in(records: list[Record]) -> list[object]:
+    """Return the answers of a conversation. A Pydantic AI agent commits one turn for each."""
+    return [record.output for record in records if isinstance(record, Commit) and record.advancing]
 
 
 def thrown_away(records: list[Record]) -> Iterator[str]:

@@ -5,13 +5,16 @@ from __future__ import annotations
 import os
 import time
 import traceback
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 from soak.faults.chaos.adversary import Adversary, url_of
 from soak.faults.chaos.people import People
+from soak.faults.chaos.service import Provider
 from soak.faults.chaos.weather import Report, Times, Weather
 from soak.faults.outages import Site
+from support.agents.program import SLOW_TO_LOAD
+from support.commands import preloaded
 from support.nats_servers import LinkedCluster, NatsServer
 
 from agentbook import open as open_book
@@ -26,11 +29,14 @@ def storm(weather: Weather, folder: Path) -> Report:
     settings = Settings(
         namespace="storm",
         ack_wait=weather.ack_wait,
-        restart_limit=1000,
+        restart_limit=2 if weather.is_orderly else 1000,  # the lowest shows a release that counts as a crash
         concurrency=4,
         replicas=3 if weather.cluster else 1,
     )
     with ExitStack() as ends:
+        ends.enter_context(preloaded(*SLOW_TO_LOAD))
+        provider = Provider()
+        ends.enter_context(closing(provider.server))
         if weather.bad_days:
             servers = ends.enter_context(Site(folder, settings))
             settings = servers.settings
@@ -39,8 +45,8 @@ def storm(weather: Weather, folder: Path) -> Report:
             ends.callback(servers.kill)
             servers.start()
         book = ends.enter_context(open_book(url_of(servers), settings=settings, engine=False))
-        people = People(book, folder, report, times)
-        adversary = Adversary(settings, servers, folder, report, times)
+        people = People(book, url_of(servers), provider, folder, report, times)
+        adversary = Adversary(settings, servers, provider, folder, report, times)
         adversary.start()
         try:
             _work(people, adversary, begun + weather.seconds)
@@ -53,11 +59,15 @@ def storm(weather: Weather, folder: Path) -> Report:
 
 def _work(people: People, adversary: Adversary, until: float) -> None:
     try:
-        while adversary.is_alive() and (people.casts or (time.monotonic() < until and not people.all_begun)):
-            if time.monotonic() < until:
+        while adversary.is_alive():
+            if time.monotonic() < until and (people.casts or not people.all_begun):
                 people.begin()
             else:
                 adversary.calm()
+            if adversary.is_done.is_set() and not people.casts:
+                if not people.halted:
+                    return
+                people.resume_all()
             people.look()
             time.sleep(0.3)
     finally:

@@ -7,6 +7,8 @@ import time
 from collections import Counter
 from dataclasses import asdict, dataclass, field
 
+from soak.faults.chaos.blows import BLOWS, OF_A_CLUSTER, ORDERLY, Kind
+
 
 @dataclass(frozen=True, slots=True)
 class Weather:
@@ -16,7 +18,7 @@ class Weather:
         runs: how many runs; 0 for as many as fit into the time.
         seconds: for how long runs are begun.
         parallel: how many are under way at once.
-        ack_wait: seconds after which a task of a holder that stands still goes to another.
+        blows: the kinds of blows. Those of a cluster are left out on one server.
         bad_days: the kinds of bad days that come between the blows; the server is a folder's embedded one then.
         longest: seconds of the longest bad day. The default is over every deadline, and the server's memory of ids.
         pace: runs begun in a minute, roughly; 0 for no limit. Blows follow records, so they slow down with it.
@@ -27,10 +29,24 @@ class Weather:
     seconds: float = 60.0
     parallel: int = 12
     cluster: bool = False
-    ack_wait: float = 2.0
+    blows: tuple[Kind, ...] = BLOWS
     bad_days: tuple[str, ...] = ()
     longest: float = 135.0
     pace: float = 0.0
+
+    @property
+    def possible_blows(self) -> tuple[Kind, ...]:
+        return tuple(kind for kind in self.blows if self.cluster or kind not in OF_A_CLUSTER)
+
+    @property
+    def is_orderly(self) -> bool:
+        """True if nothing crashes. No run is cancelled then, and the operator may only resume all runs, once."""
+        return not self.bad_days and set(self.blows) <= set(ORDERLY)
+
+    @property
+    def ack_wait(self) -> float:
+        """Seconds after which a silent holder loses its task. In an orderly storm, a busy machine must not do that."""
+        return 30.0 if self.is_orderly else 2.0
 
 
 @dataclass(slots=True)
@@ -54,6 +70,7 @@ class Report:
     """What came of it; `violations` must be empty.
 
     Attributes:
+        outlasted: how often an outage of the provider has used up a conversation's attempts.
         resumed: for each lasting partition, the seconds until every worker had completed a new run.
     """
 
@@ -63,6 +80,7 @@ class Report:
     takeovers: int = 0
     effects: int = 0
     people: int = 0
+    outlasted: int = 0
     resumed: list[float] = field(default_factory=list)
     took: float = 0.0
     violations: list[str] = field(default_factory=list)
@@ -76,6 +94,6 @@ class Report:
         print(f"{time.strftime('%T')} [{so_far}] {what}", flush=True)
 
     def line(self) -> str:
-        counted = ("ended", "dealt", "takeovers", "effects", "people", "resumed", "took", "violations")
+        counted = ("ended", "dealt", "takeovers", "effects", "people", "outlasted", "resumed", "took", "violations")
         told = {name: getattr(self, name) for name in counted}
         return json.dumps({**asdict(self.weather), "ended_runs": self.ended.total(), **told})
