@@ -10,17 +10,20 @@ from support.journal_model import Paper
 from support.tiers import times
 
 from agentbook.base.errors import JournalTruncated
-from agentbook.durable.journal.checkpoints import restore, store
+from agentbook.durable.journal.checkpoints import records_used_by, restore, store
 from agentbook.durable.journal.model_requests import references_to
 from agentbook.durable.journal.records import Claim, Commit, ModelResponse, ToolResult
 
-scalars = st.none() | st.booleans() | st.integers(-5, 5) | st.floats(-2, 2) | st.sampled_from(["", "a", "ü😀"])
+A, B, C = "a" * 40, "b" * 40, "c" * 40
+KEPT = {"$kept": True}
+
+scalars = st.none() | st.booleans() | st.integers(-5, 5) | st.floats(-2, 2) | st.sampled_from(["", "ü😀", A, B, C])
 values = st.recursive(
     scalars,
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.sampled_from("abc/~ "), inner, max_size=3),
     max_leaves=6,
 )
-keys = st.sampled_from(["messages", "a/b", "", "/", "at", "append", "~1"])
+keys = st.sampled_from(["messages", "", "state", "append", "$$kept"])
 
 
 @st.composite
@@ -41,7 +44,7 @@ def grown(draw, old):
             lists[index][draw(st.integers(0, len(lists[index]) - 1))] = draw(values)
             lists[index].append(draw(values))
         elif change == "shorter" and lists[index]:
-            lists[index].pop()
+            lists[index].pop(draw(st.integers(0, len(lists[index]) - 1)))
     return draw(values) if change == "other" else new
 
 
@@ -80,43 +83,51 @@ def test_a_state_is_restored_from_its_base_alone(data):
     assert to_json(restore(copy.deepcopy(old), commit)) == to_json(new)
 
 
+def delta_commit(delta):
+    return Commit(action="continue", state={"base": 7, **delta}, snapshot=3, head=1)
+
+
+def kept_items(start, end):
+    return {"$kept": [start, end]}
+
+
 @pytest.mark.parametrize(
-    ("old", "new", "at", "gained"),
+    ("old", "new", "delta"),
     [
-        ([1], [1, 2], "", [2]),
-        ({"messages": [1], "n": 1}, {"messages": [1, 2, 3], "n": 1}, "/messages", [2, 3]),
-        ({"a": [1], "b": [1]}, {"a": [1], "b": [1, 2]}, "/b", [2]),
-        ([], [None], "", [None]),
-        ({"": [1], "a": 1}, {"": [1, 2], "a": 1}, "/", [2]),
-        ({"/a~1/": [1], "": 1}, {"/a~1/": [1, 2], "": 1}, "//a~1/", [2]),
+        ([1], [1, 2], [kept_items(0, 1), 2]),
+        ({"m": [1], "notes": A}, {"m": [1, 2], "notes": A}, {"m": [kept_items(0, 1), 2], "notes": KEPT}),
+        (
+            {"h": {"m": [1]}, "n": 1},
+            {"h": {"m": [1], "q": 1}, "n": 2},
+            {"h": {"m": [kept_items(0, 1)], "q": 1}, "n": 2},
+        ),
+        ([A, B, 1], [B, 1, C], [kept_items(1, 3), C]),
+        ([A, 1, 2, B], [A, C, B], [kept_items(0, 1), C, kept_items(3, 4)]),
+        ([{"at": 1, "photo": A}, B], [{"at": 2, "photo": A}, B], [{"at": 2, "photo": KEPT}, kept_items(1, 2)]),
     ],
+    ids=["appended", "unchanged field", "nested", "trimmed", "compacted", "edited item"],
 )
-def test_appended_list_is_stored_as_a_delta(old, new, at, gained):
+def test_a_delta_repeats_nothing_of_the_old_state(old, new, delta):
     kept = store(old, new, base=7, snapshot=3)
-    assert kept.state == {"base": 7, "at": at, "append": gained}
-    assert kept.snapshot == 3
-    assert restore(old, Commit(action="continue", state=kept.state, snapshot=3, head=1)) == new
+    assert (kept.state, kept.snapshot) == ({"base": 7, "state": delta}, 3)
+    assert restore(old, delta_commit({"state": delta})) == new
 
 
 @pytest.mark.parametrize(
     ("old", "new"),
-    [
-        ([1], [2, 1]),
-        ([1, 2], [1]),
-        ([1], [True, 2]),
-        ({"a": [1], "b": [1]}, {"a": [1, 2], "b": [1, 2]}),
-        ({"a": [1], "n": 1}, {"a": [1, 2], "n": 2}),
-        ({"a": [1]}, {"a": [1, 2], "b": 1}),
-        ({"a": [1], "b": 1}, {"a": [1, 2]}),
-        ({"a": 1}, {"a": 2}),
-        (1, 2),
-        (None, []),
-        ([], {}),
-    ],
+    [([1], [2, 1]), ([1], [True, 2]), ([A], [B]), ({"a": A}, {"b": A}), ({"a": 1}, {"a": 1}), (None, []), ([], {})],
 )
-def test_any_other_change_is_stored_in_full(old, new):
+def test_a_state_that_keeps_nothing_is_stored_in_full(old, new):
     kept = store(old, new, base=7, snapshot=3)
     assert (kept.state, kept.snapshot) == (new, None)
+
+
+@pytest.mark.parametrize(
+    ("old", "at", "new"),
+    [([1], "", [1, 2]), ({"m": [1], "n": 1}, "/m", {"m": [1, 2], "n": 1}), ({"/a~1": [1]}, "//a~1", {"/a~1": [1, 2]})],
+)
+def test_a_delta_of_an_older_version_is_read(old, at, new):
+    assert restore(old, delta_commit({"at": at, "append": [2]})) == new
 
 
 @pytest.mark.parametrize(("base", "snapshot"), [(None, None), (None, 3), (7, None)])
@@ -126,22 +137,24 @@ def test_the_first_state_is_stored_in_full(base, snapshot):
 
 def test_a_delta_refers_to_a_result_of_its_turn_and_cannot_be_restored_without_it():
     result = ToolResult(position=1, intent=8, output={"text": "long " * 50}, seq=9)
-    old, new = [], [{"role": "tool", "output": {"text": "long " * 50}}, {"output": {"$$same": [9, 0]}}]
+    old, new = [1], [1, {"role": "tool", "output": {"text": "long " * 50}}, {"output": {"$$same": [9, 0]}}]
     kept = store(old, new, base=7, snapshot=3, values=dict(references_to(result)))
     commit = Commit(action="continue", state=kept.state, snapshot=3, head=1)
     assert b"long" not in commit.encode()
+    assert records_used_by(commit) == [9]
     assert to_json(restore(old, commit, {9: result})) == to_json(new)
     for records in ({}, {9: result.model_copy(update={"output": {"$blob": {}}})}):
         with pytest.raises(JournalTruncated, match="9"):
             restore(old, commit, records)
 
 
-@pytest.mark.parametrize("old", [None, 1, {}, {"messages": 1}, {"other": [1]}, [1]])
-def test_delta_with_a_missing_base_raises_truncated(old):
-    grown_ = {"base": 7, "at": "/messages", "append": [2]}
-    commit = Commit(action="continue", state=grown_, snapshot=3, head=1)
+@pytest.mark.parametrize("old", [None, 1, {}, {"other": [1]}, [1]])
+@pytest.mark.parametrize(
+    "delta", [{"state": {"m": [kept_items(0, 1)]}}, {"state": {"m": KEPT}}, {"at": "/m", "append": [2]}]
+)
+def test_delta_with_a_missing_base_raises_truncated(old, delta):
     with pytest.raises(JournalTruncated, match="7"):
-        restore(old, commit)
+        restore(old, delta_commit(delta))
 
 
 def test_state_that_resembles_a_delta_is_kept_unchanged():
