@@ -114,10 +114,10 @@ class ScratchBook:
 
 
 class Overlay(ScratchBook):
-    """A scratch book that also reads the stored values of a live book, but none of its runs or journals."""
+    """A scratch book that also reads the stored values of a live book, but of its journals only what is `copied`."""
 
-    def __init__(self, live: Connection) -> None:
-        super().__init__(live.settings, live.clock, {})
+    def __init__(self, live: Connection, copied: Mapping[str, Sequence[Stored]]) -> None:
+        super().__init__(live.settings, live.clock, copied)
         self._live = live
         share_cache(live, self.connection)
 

@@ -20,20 +20,23 @@ import agentbook
 from agentbook import (
     Agent,
     AgentbookWarning,
+    Budget,
     ConfigError,
     FunctionAgent,
     ModelError,
     ProviderModel,
     RetryPolicy,
+    RunHalted,
     ScriptedModel,
     ToolCall,
     tool,
 )
 from agentbook.base.ids import CELL_REQUEST, OPENING
 from agentbook.base.wrappers import wrap_foreign
-from agentbook.book.checking import check
+from agentbook.book.checking import CheckResult, check
 from agentbook.book.starting import Starter
 from agentbook.book.tries import CurrentCode, TryMessage, next_try
+from agentbook.durable.calls.rereads import Checked
 from agentbook.durable.runs import inputs
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.streams import INPUTS, JOURNAL, PAYLOADS, RUNS
@@ -526,7 +529,7 @@ def look_later(text: str) -> str:
 
 @routes
 @pytest.mark.parametrize("queued", [False, True], ids=["one by one", "queued"])
-def test_in_run_all_a_check_continues_from_the_previous_one(book, agent, queued, monkeypatch):
+def test_a_check_executes_only_its_own_exchange(book, agent, queued, monkeypatch):
     clerk = agent("read $", read=look_later)
     run, messages = conversation(book, clerk, ["price", "price", "price", "stock"], queued=queued)
     data["stock"] = "0"
@@ -536,21 +539,33 @@ def test_in_run_all_a_check_continues_from_the_previous_one(book, agent, queued,
         ExchangeCheck, "_new_turn", lambda self: turns.append(self.run.step.iteration) or new_turn(self)
     )
 
-    for message in messages[:-1]:
-        assert verdict(book, run, clerk, message, in_run_all=True).checked.same == ("read",)
+    assert verdict(book, run, clerk, messages[-1]).changes == ["result read"]
+    for message in reversed(messages[:-1]):
+        assert verdict(book, run, clerk, message).checked.same == ("read",)
         assert log == ["read price"]
-    assert verdict(book, run, clerk, messages[-1], in_run_all=True).changes == ["result read"]
-    assert turns == list(range(len(turns)))
+    assert sorted(turns) == list(range(len(turns)))
 
 
-def test_a_single_cell_finds_what_the_code_of_an_earlier_exchange_now_adds_to_its_request(book):
+def test_what_the_code_of_an_earlier_exchange_now_adds_to_its_request_is_found_by_that_exchange(book):
     clerk = pydantic_ai.Agent("test", name="clerk")
     clerk.system_prompt(lambda: str(data["price"]))  # it is called only for the first message
     run, messages = conversation(book, clerk, ["one", "two"])
-    assert verdict(book, run, clerk, OPENING).checked is not None
     data["price"] = "11"
 
-    assert verdict(book, run, clerk, messages[1]).changes == ["requests"]
+    assert verdict(book, run, clerk, messages[1]) == CheckResult(checked=Checked())
+    assert verdict(book, run, clerk, OPENING).changes == ["requests"]
+
+
+def test_a_budget_that_earlier_exchanges_have_exhausted_does_not_halt_a_check(book):
+    clerk = Agent("clerk", model=planned_model, instructions="|", budget=Budget(max_model_calls=1))
+    run, _ = conversation(book, clerk, ["one"])
+    run.follow_up("two", request_id=f"{CELL_REQUEST}1")
+    with pytest.raises(RunHalted, match="max_model_calls"):
+        run.wait(DEADLINE)
+    run.resume(budget=Budget(max_model_calls=2))
+    run.wait(DEADLINE)
+
+    assert verdict(book, run, clerk, f"{CELL_REQUEST}1") == CheckResult(checked=Checked())
 
 
 def test_neither_a_follow_up_nor_its_check_downloads_the_earlier_exchanges(book, monkeypatch):
