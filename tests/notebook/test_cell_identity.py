@@ -7,6 +7,7 @@ import json
 import textwrap
 import uuid
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 
 import pytest
 from support.agents.ledger import Ledger
@@ -111,8 +112,10 @@ class Page:
     def run(self, *cells):
         """Execute some cells one by one, or else Run All."""
         sent = []
+        # JupyterLab sends the cells of Run All at once, but a busy machine may suspend this process between two.
+        sent_at = None if cells else datetime.now(UTC)
         for cell in cells or self.cells:
-            sent.append(self.kernel.begin(cell.source, cellId=cell.id, deletedCells=self._deleted))
+            sent.append(self.kernel.begin(cell.source, sent_at=sent_at, cellId=cell.id, deletedCells=self._deleted))
             self._deleted = []
             if cells:
                 sent[-1].wait()

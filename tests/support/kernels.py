@@ -12,6 +12,7 @@ import threading
 import time
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
 
 import psutil
@@ -144,8 +145,10 @@ class Kernel:
     def is_alive(self) -> bool:
         return self._process is not None and self._process.poll() is None
 
-    def begin(self, code: str, *, allow_stdin: bool | None = None, **metadata: object) -> Cell:
-        """Hand a cell to the kernel, and do not wait for it."""
+    def begin(
+        self, code: str, *, allow_stdin: bool | None = None, sent_at: datetime | None = None, **metadata: object
+    ) -> Cell:
+        """Hand a cell to the kernel, and do not wait for it. `sent_at` replaces the time in the message's header."""
         request = {
             "code": code,
             "silent": False,
@@ -155,8 +158,11 @@ class Kernel:
         }
         if allow_stdin is not None:  # False identifies a program such as nbclient
             request["allow_stdin"] = allow_stdin
-        sent = self._session.send(self._shell, "execute_request", request, metadata=metadata)
-        return Cell(self, sent["header"]["msg_id"])
+        message = self._session.msg("execute_request", request, metadata=metadata)
+        if sent_at is not None:
+            message["header"]["date"] = sent_at
+        self._session.send(self._shell, message)
+        return Cell(self, message["header"]["msg_id"])
 
     def execute(self, code: str, seconds: float = DEADLINE, **metadata: object) -> Cell:
         """Execute a cell to its end."""
