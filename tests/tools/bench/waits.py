@@ -76,10 +76,11 @@ class Cost(NamedTuple):
 class Notebook:
     """A kernel, and a front end that opens every card."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, **environment: str) -> None:
         # The server and the Python tool are no descendants of the kernel, but they inherit this variable.
         self._path = os.pathsep.join([os.environ["PATH"], str(folder)])
-        self.kernel = Kernel(folder, AGENTBOOK_DURABILITY="disk", AGENTBOOK_SERVER_GRACE="60", PATH=self._path).start()
+        environment |= {"AGENTBOOK_DURABILITY": "disk", "AGENTBOOK_SERVER_GRACE": "60", "PATH": self._path}
+        self.kernel = Kernel(folder, **environment).start()
         self.store = folder / "store"
 
     def restart(self) -> None:
@@ -92,6 +93,12 @@ class Notebook:
         before = self._cpu_seconds()
         for code in cells:
             self.execute(code, code)
+        return self._cost_since(before)
+
+    def run_edited(self, cell: str, code: str) -> Cost:
+        """Execute other code under the id of `cell`, and return its cost."""
+        before = self._cpu_seconds()
+        self.execute(code, cell)
         return self._cost_since(before)
 
     def execute(self, code: str, cell_id: str) -> None:
@@ -135,8 +142,8 @@ def _cpu_clock(pid: int) -> float:
 
 
 @contextmanager
-def notebook(folder: Path) -> Iterator[Notebook]:
-    opened = Notebook(folder)
+def notebook(folder: Path, **environment: str) -> Iterator[Notebook]:
+    opened = Notebook(folder, **environment)
     try:
         yield opened
     finally:
@@ -226,7 +233,6 @@ def edits_bytes(folder: Path, megabytes: float, edits: int) -> list[int]:
     with notebook(folder) as opened:
         opened.run(CLERK, ANALYST.format(megabytes=megabytes, seed=0))
         for edit in range(edits + 1):
-            opened.execute(_turn("analyst", "Filter", f"df = df[df.x1 > {60 + edit}]"), "edited")
-            opened.run()
+            opened.run_edited("edited", _turn("analyst", "Filter", f"df = df[df.x1 > {60 + edit}]"))
             sizes.append(opened.disk_bytes())
     return sizes

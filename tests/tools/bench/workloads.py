@@ -13,7 +13,7 @@ from itertools import product
 from pathlib import Path
 from statistics import mean, median
 
-from tools.bench import waits
+from tools.bench import own_agent, waits
 from tools.bench.front_end import card_latencies, cell_latencies, lags, timeline_latencies
 from tools.bench.processes import Bench, Peer
 from tools.bench.state import state_figures
@@ -406,6 +406,23 @@ def run_all(folder: Path, short: int, long: int, rounds: int) -> dict[str, Figur
     return {f"run_all_{long}": _over("CPU s", many, few, f"{short} cells")}
 
 
+def pydantic_ai(folder: Path, follow_ups: int) -> dict[str, Figures]:
+    """A conversation with the user's Pydantic AI agent, beside the same agent without agentbook."""
+    costs = own_agent.costs(folder, follow_ups)
+    late = costs["follow-up"][-5:]
+    stored = costs["follow-up stored"]
+    early_stored = stored[1:6]
+    return {
+        "pydantic_ai_first": _over("CPU s", costs["first"], costs["plain first"], "plain"),
+        "pydantic_ai_follow_up": _over("CPU s", late, costs["plain follow-up"][-5:], "plain"),
+        "pydantic_ai_stored": _over("kB", stored[-5:], early_stored, "an early follow-up"),
+        "pydantic_ai_picture": _over("kB", costs["after picture stored"], early_stored, "no picture"),
+        "pydantic_ai_again": _over("CPU s", costs["again"], late, "sending it"),
+        "pydantic_ai_run_all": _over("CPU s", costs["run all"], costs["plain run all"], "plain"),
+        "pydantic_ai_edit": _over("CPU s", costs["edit"], [sum(costs["follow-up"])], "sending them all"),
+    }
+
+
 def table(folder: Path, megabytes: float, rounds: int) -> dict[str, Figures]:
     """The first turn over a large table, beside its way through Parquet, and a follow-up that does not use it."""
     seconds = waits.table_seconds(folder, megabytes, rounds)
@@ -472,6 +489,7 @@ WORKLOADS = {
         batch,
         follow_up,
         run_all,
+        pydantic_ai,
         table,
         export,
         load_ext,
@@ -504,6 +522,7 @@ QUICK: dict[str, dict] = {
     "timeline": {"calls": 2000, "records": 1000, "rounds": 1},
     "follow_up": {"early": 5, "late": 30, "around": 1},
     "run_all": {"short": 5, "long": 20, "rounds": 1},
+    "pydantic_ai": {"follow_ups": 10},
     "table": {"megabytes": 10, "rounds": 1},
     "export": {"short": 50, "long": 200, "rounds": 1},
     "load_ext": {"rounds": 1},
@@ -537,6 +556,7 @@ FULL: dict[str, dict] = {
     "timeline": {"calls": 10_000, "records": 1000, "rounds": 3},
     "follow_up": {"early": 5, "late": 100, "around": 2},
     "run_all": {"short": 10, "long": 40, "rounds": 3},
+    "pydantic_ai": {"follow_ups": 20},
     "table": {"megabytes": 100, "rounds": 3},
     "export": {"short": 50, "long": 200, "rounds": 3},
     "load_ext": {"rounds": 5},
