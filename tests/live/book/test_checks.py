@@ -528,6 +528,7 @@ def look_later(text: str) -> str:
 
 
 @routes
+@pytest.mark.rule("a-cell-checks-its-own-exchange")
 @pytest.mark.parametrize("queued", [False, True], ids=["one by one", "queued"])
 def test_a_check_executes_only_its_own_exchange(book, agent, queued, monkeypatch):
     clerk = agent("read $", read=look_later)
