@@ -353,7 +353,7 @@ class User:
                 self.is_comparable = False
 
     def interrupt(self) -> None:
-        """Press the stop button while the cell waits for a read."""
+        """Interrupt a cell that waits for a read or an approval. Then continue its paused run, or stop the answer."""
         self._catch_up()
         self._edit_rate()
         with self._trap("read", kills=False):
@@ -364,13 +364,24 @@ class User:
             self.kernel.interrupt()
             self._note(f"interrupt: {cell.wait().errors}")
             assert cell.errors, "the cell was not interrupted"
-            self._check_payments()
-            for bill in _bills("A"):
-                self._permitted.pop(bill, None)
         self._cells["turn"] = cell
+        run = self._newest()
+        self._until(lambda: run.status == "waiting")
+        assert self.book.core.snapshot_of(run.id).step.paused, run.chat
+        self._check_payments()
+
+        if self._random.random() < 0.5:
+            self._execute("turn")
+            self._settle()
+            assert self._newest().id == run.id, "the cell has started a try instead of continuing"
+            return
+        self._note(f"stop {run.id}")
+        run.stop()
+        for bill in _bills("A"):
+            self._permitted.pop(bill, None)
         self.is_comparable = False
         self._settle()
-        assert self._newest().status == "completed", self._newest().chat
+        assert run.status == "completed", run.chat
 
     def run_all(self, options: str | None = None, *, approves: bool | None = None) -> list[str]:
         """Run all cells twice. Return the answers, unless the user is asked for something."""
