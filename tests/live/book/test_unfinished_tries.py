@@ -216,7 +216,8 @@ def test_the_edit_of_an_interrupted_request_needs_a_try_only_after_a_stop(book, 
 
 
 def test_an_edit_is_found_in_each_exchange_while_a_follow_up_asks(book):
-    clerk = pydantic_agent("mail $", approve=True)
+    clerk = planned_pydantic_agent("mail $", approve=True)
+    clerk.system_prompt(dynamic=True)(lambda: template.render())  # each exchange renders it
     run = start(book, clerk)
     held(run)
     stop(run)
