@@ -14,9 +14,9 @@ from agentbook.agents.authoring import Runnable
 from agentbook.base.wrappers import ForeignAgent, wrap_foreign
 from agentbook.book import LoadedRun, Run, load
 from agentbook.book.monitoring.audit import audit
-from agentbook.book.recordings.replayer import differences
 from agentbook.book.run import as_loaded
 from agentbook.book.runtime.loop_thread import call_on_user_loop
+from agentbook.recordings.replayer import differences
 
 __all__ = ["assert_replays", "audit"]
 

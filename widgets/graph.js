@@ -1,4 +1,4 @@
-// The Graph tab of a card. The server draws; `agentbook/book/live/graph_presenter.py` describes the messages.
+// The Graph tab of a card. The server draws; `agentbook/live_views/graph_presenter.py` describes the messages.
 
 import { make, viewName } from "./dom.js";
 

@@ -24,7 +24,7 @@ FORMAT_VERSION = 10
 """The storage format version of books, messages, backups and exported runs."""
 
 OTHER_RUN = "start of another run"
-"""The name of the step that records that a workflow or a cell has started or entered another run."""
+"""The name of the step that records that a workflow or a block has started or entered another run."""
 
 CELL_REQUEST = "cell:"
 """The prefix of the request id of a message that a notebook cell has sent."""
@@ -41,8 +41,8 @@ CELL_RECEIPTS = "$cells"
 AGENT_STEP = "agent"
 """The ``{step}`` in the subjects, keys and URLs of an agent's run."""
 
-CELL_CODE = "cell"
-"""The `Claim.code` of a run that a cell or a script executes."""
+BLOCK_CODE = "cell"
+"""The `Claim.code` of a run that a block executes."""
 
 SEAL_OBJECT = "seal"
 """The name under which a run's seal (its signed Merkle tree) is kept in the object store."""

@@ -237,7 +237,7 @@ def static_view(book: Book) -> dict[str, str]:
 
 
 async def _static_dashboard(connection: Connection) -> Dashboard:
-    from agentbook.book.live.dashboard_runs import read_once  # lazy: it imports the views
+    from agentbook.book.reading.dashboard_runs import read_once  # lazy: it imports the views
 
     runs, others = await read_once(connection, _LINES)
     lines = [_line(info) for info in await _infos(connection, runs)]

@@ -17,8 +17,8 @@ from agentbook.base.errors import UsageError
 from agentbook.base.settings import Settings
 from agentbook.book import Run
 from agentbook.book import open as open_book
-from agentbook.book.runtime.notebook_origin import acting_for
 from agentbook.book.starting import Starter, check_startable
+from agentbook.cell_identity.origin import acting_for
 from agentbook.crashlab.faults import Fault, install
 from agentbook.crashlab.pickling import unpickled
 from agentbook.crashlab.trial_worker import user_function

@@ -37,8 +37,8 @@ from agentbook.book import open as open_book
 from agentbook.book.commands import operations
 from agentbook.book.initial_state import InitialState
 from agentbook.book.run import execute
-from agentbook.book.runtime.notebook_origin import here
 from agentbook.book.starting import check_startable
+from agentbook.cell_identity.origin import here
 from agentbook.crashlab.faults import Fault, parse_fault
 from agentbook.crashlab.fork_server import Forked, fork, send_json
 from agentbook.crashlab.pickling import pickled

@@ -15,11 +15,12 @@ from agentbook.base.settings import Settings
 from agentbook.book import Book, RunInfo
 from agentbook.book import open as open_book
 from agentbook.book.monitoring.audit import audit
-from agentbook.book.recordings.environment import OFFLINE
 from agentbook.book.waiting.notebook_tests import UNDER_TEST
 from agentbook.crashlab.notebook_outputs import comparable
+from agentbook.durable.runs.snapshots import BLOCK_TYPE
 from agentbook.jetstream.server import embedded
 from agentbook.models.model import FORCED
+from agentbook.recordings.environment import OFFLINE
 
 ALL_RUNS = 100_000
 _LAST_RUNS_SECONDS = 30.0
@@ -132,7 +133,7 @@ def _assert_no_run_is_broken(settings: Settings) -> None:
 
         def runs(status: str) -> list[RunInfo]:
             # A `book.run(…)` run may stay open, and its errors were already raised in its cell.
-            return [info for info in reader.runs(status, limit=ALL_RUNS) if info.type != "cell"]
+            return [info for info in reader.runs(status, limit=ALL_RUNS) if info.type != BLOCK_TYPE]
 
         while runs("running") and time.monotonic() < end:
             time.sleep(0.1)

@@ -8,10 +8,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from html import escape
 
+from agentbook.base import system
 from agentbook.base.notices import printable
 from agentbook.base.optional_libraries import ipython_display
 from agentbook.book import LoadedRun
-from agentbook.book.runtime.loop_thread import process_kind
 from agentbook.crashlab.faults import Fault, failpoints, place
 from agentbook.durable.runs.status_words import status_word
 from agentbook.views import tables
@@ -142,7 +142,7 @@ def _explanation(trial: Trial) -> str:
 @contextmanager
 def progress(result: Exploration, notice: str) -> Generator[Callable[[int], object]]:
     """Show `notice`, and a bar in a notebook or on a terminal. Yield a function that updates it, given the total."""
-    if process_kind() == "kernel":
+    if system.is_kernel():
 
         def bundle(total: int) -> dict[str, str]:
             done = len(result.trials)

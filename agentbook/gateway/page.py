@@ -21,16 +21,16 @@ from pydantic import BaseModel, Field
 from agentbook.agents.authoring.agents import BaseAgent, SubAgent
 from agentbook.base.errors import AgentbookError
 from agentbook.book import Book
-from agentbook.book.live.book_follower import LiveRuns
-from agentbook.book.live.chat_actions import act, act_on_book
-from agentbook.book.live.fork_actions import compare_with_other, edit_or_fork
-from agentbook.book.live.presenters import CardPresenter, DashboardPresenter, RunViews, Send
 from agentbook.gateway.authorization import PUBLIC, MayRead, MayRun, TheBook, one_per_app, require
 from agentbook.gateway.bodies import JsonRoute, Remark, check_values
 from agentbook.gateway.problems import Refused, problem_of
 from agentbook.gateway.resources import handle
 from agentbook.gateway.streams import Chunks, EventStream, encode_event
 from agentbook.gateway.tokens import Grant
+from agentbook.live_views.book_follower import LiveRuns
+from agentbook.live_views.chat_actions import act, act_on_book
+from agentbook.live_views.fork_actions import compare_with_other, edit_or_fork
+from agentbook.live_views.presenters import CardPresenter, DashboardPresenter, RunViews, Send
 from agentbook.views import widget_sources
 from agentbook.views.chat import display as chat_display
 from agentbook.views.dashboard import RunQuery

@@ -125,7 +125,7 @@ class EventTally:
         begin = self._last_write.get(event.claim, end)
         self._last_write[event.claim] = end
         if record.kind == "answer":
-            return  # a cell keeps its claim while it waits
+            return  # a block keeps its claim while it waits
         if event.ms and event.call and not event.call.source and not event.reuses:
             begin = min(begin, end - event.ms / 1000)  # timestamps are coarser than a call's own measurement
         if self._periods and self._periods[-1][0] <= begin <= self._periods[-1][1]:

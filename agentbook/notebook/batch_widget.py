@@ -14,13 +14,14 @@ from collections.abc import Callable, Mapping
 
 from agentbook.base.errors import UsageError
 from agentbook.book import Book
-from agentbook.book.batches.batch import Batch, Results
-from agentbook.book.batches.card import BatchCard
+from agentbook.book.batches.batch import Batch
 from agentbook.book.batches.page import render_page
 from agentbook.book.batches.rows import read_earlier_try
 from agentbook.book.run import timelines_of
 from agentbook.notebook.widgets import RunTableWidget
 from agentbook.views import words
+from agentbook.views.batch.card import BatchCard
+from agentbook.views.batch.results import Results
 from agentbook.views.graph.run_graph import of_batch
 
 _FIRST_ROWS = 10

@@ -22,8 +22,8 @@ from agentbook.book import Book, Run
 from agentbook.book.commands import operations
 from agentbook.book.initial_state import InitialState
 from agentbook.book.run import execute
-from agentbook.book.runtime.notebook_origin import acting_for, is_unattended
 from agentbook.book.starting import check_startable
+from agentbook.cell_identity.origin import acting_for, is_unattended
 from agentbook.crashlab import Fault, HolderProcess, failpoints, holder
 from agentbook.crashlab.faults import place
 from agentbook.crashlab.processes import joining, temporary_file

@@ -15,10 +15,10 @@ from agentbook.base.failpoints import SAGA_FAILPOINTS
 from agentbook.base.ids import new_run_id
 from agentbook.base.notices import echo
 from agentbook.book import Book, Run
-from agentbook.book.runtime.notebook_origin import is_unattended
+from agentbook.cell_identity.matching import executing_cell
+from agentbook.cell_identity.origin import is_unattended
 from agentbook.crashlab import Fault, failpoints
 from agentbook.crashlab.tutorial.shop import Clerk
-from agentbook.notebook.cell_identity import executing_cell
 from agentbook.notebook.example_agent import DECLARATIONS, EXAMPLE, ClerkExperiment, Goals, example_clerk
 from agentbook.notebook.laboratory import Experiment, Plan, report_in_cell
 from agentbook.notebook.widgets import CardWidget, RunCard

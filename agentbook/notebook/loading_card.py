@@ -12,10 +12,11 @@ from html import escape
 
 from IPython.display import display
 
+from agentbook.base import system
 from agentbook.base.notices import loading_display
-from agentbook.book.runtime.loop_thread import interrupted, process_kind
-from agentbook.book.runtime.saved_cells import is_from_vs_code
+from agentbook.book.runtime.loop_thread import interrupted
 from agentbook.book.waiting.front_end import KernelCell
+from agentbook.cell_identity.saved_cells import is_from_vs_code
 from agentbook.views.html import figure
 
 _EMPTY = '<span class="agentbook-loaded"></span>'  # by its class, `pytest --agentbook` knows not to compare it
@@ -23,7 +24,7 @@ _EMPTY = '<span class="agentbook-loaded"></span>'  # by its class, `pytest --age
 
 def enable_in_cell() -> None:
     """Show the `loading` blocks of the running cell, including those of the tasks that it starts."""
-    if process_kind() == "kernel":
+    if system.is_kernel():
         loading_display.set(nullcontext)  # `KernelCell` copies the context, which would keep all earlier cells alive
         loading_display.set(_LoadingCard(KernelCell()).showing)
 

@@ -23,7 +23,7 @@ from agentbook.base.ids import check_any_run_id, first_try, try_number
 from agentbook.base.notices import echo
 from agentbook.base.wrappers import not_an_agent, wrap_foreign
 from agentbook.book import Run
-from agentbook.book.runtime.notebook_origin import own_name
+from agentbook.cell_identity.origin import own_name
 from agentbook.notebook.cell_requests import (
     CellRequest,
     last_run,

@@ -15,9 +15,9 @@ from pydantic import BaseModel
 from agentbook.base.errors import AgentbookError
 from agentbook.base.ids import CELL_RECEIPTS, first_try, text_token
 from agentbook.book import Book
-from agentbook.book.runtime.saved_cells import editor
+from agentbook.cell_identity.executed_cells import cell_listeners
+from agentbook.cell_identity.saved_cells import editor
 from agentbook.durable.runs.snapshots import Origin
-from agentbook.notebook.executed_cells import cell_listeners
 
 log = logging.getLogger(__name__)
 

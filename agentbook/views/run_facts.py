@@ -42,7 +42,7 @@ class RunFacts:
         is_paused: whether a `silent` holder is a process that this kernel's crash laboratory has paused.
         cause: why the run halted, failed, was cancelled or is rolling back.
         listens: whether the run's code reads messages. An agent does; a workflow does not.
-        in_cell: whether a cell or script drives the run, which then waits for answers without pausing.
+        is_block: whether the run's code is a `book.run` block, which then waits for answers without pausing.
         finished: whether the run is completed. A message reopens a finished `conversation`.
         replaced: whether the run is a try that the next one has ended.
         taken_by: the other notebooks that the user has handed the run to, by the digest of their code.
@@ -62,7 +62,7 @@ class RunFacts:
     cause: str = ""
     input: JsonValue = None
     listens: bool = True
-    in_cell: bool = False
+    is_block: bool = False
     idle_text: str = Driver.idle_text
     replay_caveat: str = Driver.replay_caveat
     conversation: bool = False
@@ -108,7 +108,7 @@ def facts_of(run: RunSnapshot) -> RunFacts:
         cause=_cause(run),
         input=run.input,
         listens=run.what in ("agent", "handler"),
-        in_cell=run.driver == "cell",
+        is_block=run.is_block,
         idle_text=driver_of(run).idle_text,
         replay_caveat=driver_of(run).replay_caveat,
         conversation=run.conversation,

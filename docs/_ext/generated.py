@@ -22,7 +22,7 @@ from sphinx.util.typing import stringify_annotation
 import agentbook
 from agentbook import crashlab, gateway, hooks
 from agentbook.book import Input, LoadedRun, RunInfo, RunResult
-from agentbook.book.cells.run_blocks import CellRun
+from agentbook.book.blocks.run_blocks import BlockContext
 from agentbook.book.proofs.verification import Proof
 from agentbook.book.reading.recorded_state import RecordedState
 from agentbook.cli.app import app as command_line
@@ -50,7 +50,7 @@ SECTIONS = {
 
 RETURNED = (
     CallState,
-    CellRun,
+    BlockContext,
     Input,
     LoadedRun,
     Proof,

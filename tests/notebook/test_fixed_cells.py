@@ -26,7 +26,7 @@ AGAIN = {
     "the magic": "%resume {run} --wait",
     "the handle": "book.get('{run}').resume()\nawait book.get('{run}')",
     "the button": """
-from agentbook.book.live.chat_actions import act
+from agentbook.live_views.chat_actions import act
 book.core.service.call(act, book.get("{run}"), {{"type": "resume"}})
 await book.get("{run}")""",
 }

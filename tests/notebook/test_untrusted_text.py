@@ -159,7 +159,11 @@ VIEWS = [
     ("", "display(coding, coding.chat)", [SNAPSHOT]),
     ("", "second_try('held', approved=False)", [SNAPSHOT]),
     ("", "second_try('approved', approved=True)", [SNAPSHOT]),
-    ("CellRun", "async with book.run(NAME) as block:\n    await block.step(LINE, lambda: EVIL)\nblock", [SNAPSHOT]),
+    (
+        "BlockContext",
+        "async with book.run(NAME) as block:\n    await block.step(LINE, lambda: EVIL)\nblock",
+        [SNAPSHOT],
+    ),
     ("_ShownRun _placeholder", "%%turn greeter --wait\n{EVIL}", [SNAPSHOT]),
     ("LoadedRunWidget", "loaded", [SNAPSHOT, *PANELS, *TABS]),
     ("Book DashboardWidget RunTableWidget", "book", [SNAPSHOT]),

@@ -66,7 +66,7 @@ def sent_by_scripts():
 def handled_by_kernel():
     """Return the strings with which the kernel's code compares the type of a message."""
     found = set()
-    for path in [*PACKAGE.glob("notebook/*.py"), *PACKAGE.glob("book/live/*.py")]:
+    for path in [*PACKAGE.glob("notebook/*.py"), *PACKAGE.glob("live_views/*.py")]:
         tree = ast.parse(path.read_text("utf-8"))
         for function in ast.walk(tree):
             if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):

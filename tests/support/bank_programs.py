@@ -112,7 +112,7 @@ def charges(bank, *cards, name="charge"):
     return program
 
 
-async def in_cell(book, program):
+async def in_block(book, program):
     async with book.run("cell") as run:
         return await program(run)
 

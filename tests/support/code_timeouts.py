@@ -63,7 +63,7 @@ def repeat_recorded_timeouts(patch):
 
 
 def _timers_of(execution):
-    if (loop := execution.order.cell_loop) is None:
+    if (loop := execution.order.block_loop) is None:
         return list(execution.timers._armed)
     return [timer for timer in list(loop._scheduled) if execution in timer._context.copy().run(enclosing_blocks)]
 
@@ -76,7 +76,7 @@ def _is_limit(timer):
 def _expire(execution, timer):
     if timer.cancelled():
         return
-    if execution.order.cell_loop is None:
+    if execution.order.block_loop is None:
         timer.due = execution.timers._clock.now()
         execution.timers.rearm()
     else:
@@ -86,7 +86,7 @@ def _expire(execution, timer):
 
 async def _let_code_react():
     for execution in calling_executions():
-        if (loop := execution.order.cell_loop) is not None:
+        if (loop := execution.order.block_loop) is not None:
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(yield_to_loop(_TICKS), loop))
     await yield_to_loop(_TICKS)
     await asyncio.sleep(0.1)  # gives a forbidden fallback the chance to start while the step is in flight

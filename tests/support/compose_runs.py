@@ -4,7 +4,7 @@ import asyncio
 from contextlib import contextmanager
 
 from agentbook.base import failpoints
-from agentbook.cells.runtime import CellRuntime
+from agentbook.blocks.runtime import BlockRuntime
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.replay.code_tasks import active_task, tracked_task
@@ -12,7 +12,7 @@ from agentbook.durable.calls.run_services import RunServices
 from agentbook.durable.journal.records import StepAttempt, StepError, StepValue
 from support.journal_steps import Step
 
-RUNTIMES = {"in_place": CellRuntime, "pauses": WorkflowRuntime}
+RUNTIMES = {"in_place": BlockRuntime, "pauses": WorkflowRuntime}
 
 
 class Dies(BaseException):

@@ -28,8 +28,8 @@ from typing import NamedTuple
 
 from agentbook import Book, OperationRejected, Run
 from agentbook.base.ids import first_try, root_of, try_number
-from agentbook.book.live.chat_actions import act
 from agentbook.durable.runs import storage
+from agentbook.live_views.chat_actions import act
 from support.agents.paying_clerk import REWORDS, SPRUNG, TRAP, calls_in, status_of, store_data
 from support.kernels import Cell, Kernel
 from support.vs_code import Document

@@ -29,11 +29,11 @@ _CARDS = "Card|Experiment|Laboratory"
 OUTPUTS = ("stream", "display_data", "update_display_data", "execute_result", "error", "clear_output")
 
 FORGET = """
-from agentbook.book.runtime import saved_cells
-from agentbook.notebook import cell_identity, cell_requests, executed_cells, receipts
+from agentbook.cell_identity import executed_cells, matching, saved_cells
+from agentbook.notebook import cell_requests, receipts
 for known in (cell_requests._claims, receipts._made, receipts._unsaved, book.core.run_of_cell):
     known.clear()
-for known in (cell_identity.first_cells, cell_identity.starting_cells, executed_cells.deleted_cells):
+for known in (matching.first_cells, matching.starting_cells, executed_cells.deleted_cells):
     known.clear()
 cell_requests.conversations.__init__()
 saved_cells.editor.__init__()

@@ -24,7 +24,7 @@ from agentbook.base.errors import AgentbookError, OperationRejected, ResumeHalt,
 from agentbook.base.ids import root_of
 from agentbook.base.settings import Settings
 from agentbook.book import Book
-from agentbook.book.runtime.cell_runs import Cells
+from agentbook.book.runtime.block_runs import BlockRuns
 from agentbook.book.runtime.core import Core
 from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.book.starting import Starter
@@ -239,7 +239,7 @@ class _Book(Book):
             worker=SimpleNamespace(
                 known=KnownCode(process.loops.book), pull=process.world.send, room_for_others=nullcontext
             ),
-            cells=Cells(process.loops, SETTINGS, "kernel"),
+            block_runs=BlockRuns(process.loops, SETTINGS, "kernel"),
         )
         self._starter = Starter(self.core)
         self.core.definitions.started[_CHILD] = None
@@ -556,7 +556,7 @@ class InCell(Process):
                 return "halted"
             for subject in sorted(subjects):
                 try:
-                    await book.core.cells.resolve(RUN, subject, self.truth(subjects[subject]), min_age=None)
+                    await book.core.block_runs.resolve(RUN, subject, self.truth(subjects[subject]), min_age=None)
                 except OperationRejected as refusal:
                     if refusal.reason != "not_halted":  # a task that the cell left running has reconciled the step
                         raise

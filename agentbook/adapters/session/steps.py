@@ -14,7 +14,7 @@ from agentbook.adapters.as_steps import SAFE, named_step
 from agentbook.adapters.calls import AdapterCall, digest, on_loop, returning
 from agentbook.adapters.waits import UserWaits
 from agentbook.base.errors import ToolError
-from agentbook.book.waiting.enclosing_runs import CellBlock
+from agentbook.book.waiting.enclosing_runs import EnteredBlock
 from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.named.step_functions import StepCall
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
@@ -91,7 +91,7 @@ class StepNames:
 class SessionSteps:
     """Makes a session's steps and questions in its run.
 
-    The run of a cell or a script lives on the book's event loop, and the library's code on its caller's. Each step
+    The run of a block lives on the book's event loop, and the library's code on its caller's. Each step
     therefore goes to the run's loop, and its function comes back to `loop`.
 
     Attributes:
@@ -103,7 +103,7 @@ class SessionSteps:
     """
 
     def __init__(
-        self, run: WorkflowRuntime, block: CellBlock | None, redactor: LocalRedactor, waits: UserWaits
+        self, run: WorkflowRuntime, block: EnteredBlock | None, redactor: LocalRedactor, waits: UserWaits
     ) -> None:
         self.run = run
         self.block = block

@@ -11,7 +11,7 @@ A task passes through these layers:
 4. `attempt` (attempt.py) calls the handler and guarantees that the turn ends with a record or a signal.
 5. The handler is the user's own, a workflow (registry.py), the agent loop (agent_loop.py) or a rollback (rollback.py).
 
-A run in a notebook cell has no task message: the book claims it directly (`agentbook.cells`).
+The run of a `book.run` block has no task message: the book claims it directly (`agentbook.blocks`).
 
 This package is internal. Import public names from `agentbook`.
 """

@@ -100,8 +100,8 @@ async def _record(connection: Connection, loop: asyncio.AbstractEventLoop, late:
         if await _is_idle(connection, root, fold, start.claim):
             if await _append(connection, run, fold, resolution, writer):
                 return
-        elif run.driver == "cell" and fold.fence == writer.claim and not (fold.closed_by or late.in_flight()):
-            # A cell keeps its claim while a step is halted, and another writer would fence it.
+        elif run.is_block and fold.fence == writer.claim and not (fold.closed_by or late.in_flight()):
+            # A block keeps its claim while a step is halted, and another writer would fence it.
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(writer.append(resolution), loop))
             return
         await asyncio.sleep(interval)
@@ -185,7 +185,7 @@ def _is_reported(call: Call) -> bool:
 async def _is_idle(connection: Connection, root: RunSnapshot, fold: Fold, claim: str) -> bool:
     """Return True if no worker is using the journal or is about to. `claim` is the id of the late call's claim."""
     if fold.closed_by is not None:
-        return root.driver == "cell" or root.status not in ("running", "rolling_back")
+        return root.is_block or root.status not in ("running", "rolling_back")
     if fold.holder is not None and fold.holder.claim != claim and not root.ended:
         return False
     return await ask_holder(connection, root.run, root.step_name) is None

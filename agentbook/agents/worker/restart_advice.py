@@ -17,9 +17,9 @@ def how_to_restart(root: RunSnapshot, ordinary: str = "") -> str:
         again = f"call book.{method}() again with name={root.labels[BATCH_LABEL]!r}"
         return again if root.as_try else f"{again} and keep_old=True"
     in_notebook = root.origin is not None
-    if root.driver == "cell" and in_notebook:
+    if root.is_block and in_notebook:
         return ordinary or "run its cell again"
-    if root.fork is None or root.driver == "cell":
+    if root.fork is None or root.is_block:
         return ordinary or how_to_resume(root.run, in_notebook=in_notebook)
     if root.fork.of is None:  # a fork has started it, and no other process may change its code (`Definitions.renew`)
         return (

@@ -1,4 +1,4 @@
-"""`TurnTask`: the turn that a delivery, a parent run, a cell or a dry run asks a worker to execute."""
+"""`TurnTask`: the turn that a delivery, a parent run, a block or a dry run asks a worker to execute."""
 
 from __future__ import annotations
 

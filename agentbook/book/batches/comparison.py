@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any
 from agentbook.base.errors import UsageError
 from agentbook.base.ids import row_of, try_number
 from agentbook.base.optional_libraries import loaded_class, require_pandas
-from agentbook.book.batches.batch import BatchRow, Results, digest_of, scores_of
-from agentbook.book.batches.card import BatchCard
+from agentbook.book.batches.batch import scores_of
 from agentbook.book.batches.rows import EXPORTS_ORIGINALS
+from agentbook.views.batch.card import BatchCard
+from agentbook.views.batch.results import BatchRow, Results, digest_of
 from agentbook.views.words import joined, plural
 
 if TYPE_CHECKING:

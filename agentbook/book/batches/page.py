@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING
 
 from agentbook.base.concurrency import for_each
 from agentbook.base.errors import RunNotFound
-from agentbook.book.batches.batch import BatchRow
-from agentbook.book.batches.card import BatchCard
 from agentbook.book.batches.rows import read_for_export
 from agentbook.book.reading.progress import call_reporting, reporting
 from agentbook.book.run import Run
 from agentbook.durable.runs import storage
 from agentbook.views import card_file, values
+from agentbook.views.batch.card import BatchCard
+from agentbook.views.batch.results import BatchRow
 from agentbook.views.chat.display import conversation_html
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from types import SimpleNamespace
 
 from agentbook.base.optional_libraries import ipython_display
 from agentbook.book.batches.batch import Batch
-from agentbook.book.batches.card import BatchCard
-from agentbook.book.runtime.marimo_cells import in_marimo_page
+from agentbook.cell_identity.marimo_cells import in_marimo_page
+from agentbook.views.batch.card import BatchCard
 
 _REFRESH_SECONDS = 0.5
 _SHARE = 20  # refreshing takes at most a twentieth of the time, so that it does not slow down a large batch

@@ -16,15 +16,15 @@ from agentbook.base.errors import JournalError, UsageError
 from agentbook.base.ids import check_run_id, new_run_id, root_of
 from agentbook.base.state.values import unpack
 from agentbook.base.wrappers import refuse_override
+from agentbook.blocks.claims import acquire, first_snapshot_of_block
 from agentbook.book.commands.operations import Result
 from agentbook.book.initial_state import InitialState
 from agentbook.book.reading.export import LoadedRun, loaded, read_tree
 from agentbook.book.runtime.core import Core
 from agentbook.book.runtime.definitions import variables_named
-from agentbook.book.runtime.notebook_origin import here, whose
 from agentbook.book.starting import Starter, check_startable
 from agentbook.book.tries import note_fork
-from agentbook.cells.claims import acquire, first_of_cell
+from agentbook.cell_identity.origin import here, whose
 from agentbook.durable.calls.named.step_functions import in_thread
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.journal import state_store, trust
@@ -61,7 +61,7 @@ async def fork(
     snapshot = (await storage.require(core.connection, run_id)).snapshot
     verb = "is" if is_new else "was already"
     text = f"run {snapshot.run} {verb} a fork of {snapshot.labels['fork']}"
-    if snapshot.driver == "cell":
+    if snapshot.is_block:
         text += ": run its cell with this id"
     return Result((run_id, is_new), text)
 
@@ -83,7 +83,7 @@ class _NewFork:
         origin = _origin_of_try(was)
         run_id = _id_of_fork(was, change, origin)
         what = None
-        if was.driver != "cell":
+        if not was.is_block:
             refuse_override("start a fork")  # first, because an override makes the agent look edited
             what = self._code(elsewhere)
         fork, frozen, redacted = self._frozen()
@@ -171,8 +171,10 @@ class _NewFork:
         """Return the first snapshot of a fork that waits for its cell, or for a worker with the original's code."""
         was, change = self._was, self._change
         now = now_of(self._core.connection)
-        if was.driver == "cell":
-            return first_of_cell(run_id, book=self._core.id, created=now, origin=here(), agent=was.labels.get("agent"))
+        if was.is_block:
+            return first_snapshot_of_block(
+                run_id, book=self._core.id, created=now, origin=here(), agent=was.labels.get("agent")
+            )
         run_input = was.input
         redacted: Redactions = {}
         if change.input is not NO_VALUE:
@@ -217,7 +219,7 @@ class _NewFork:
             fork = fork.model_copy(update={"calls": {"$blob": blob}})
         first = first.model_copy(update={"fork": fork, "initial_state": self._was.initial_state})
         await note_fork(self._core.connection, self._was, first.run)
-        if first.driver != "cell":
+        if not first.is_block:
             return await self._starter.create(first, started, initial=initial)
         if existing is None:
             await acquire(self._core.connection, first)
@@ -317,7 +319,7 @@ def _check_forkable(was: RunSnapshot, change: ForkChange) -> None:
     if change.value is not NO_VALUE and change.at is None:
         raise UsageError("A value replaces the outcome of one call. Name that call with at=…")
     changes_definition = change.code is not None or change.input is not NO_VALUE or change.budget
-    if was.driver == "cell" and changes_definition:
+    if was.is_block and changes_definition:
         raise UsageError(
             f"A block of your own code executes run {was.run}, so its fork takes no code, input or budget. Edit the "
             "block, and run it with the fork's id: book.run(fork.id) or Durable(fork.id)."

@@ -115,7 +115,7 @@ def _finding(run: RunSnapshot, reason: Reason) -> _Finding | None:
     match reason.kind:
         case "stalled":
             return _Finding("held by an unresponsive process", "resume or stop that process")
-        case "no_caller" if run.step.status == "running":  # a run between two cells is at rest
+        case "no_caller" if run.step.status == "running":  # a run between two blocks is at rest
             return _Finding("abandoned by the cell or script that ran it", "run the cell or script again")
         case "lost_worker":
             return _Finding("left by a worker that died", "wait, or run `agentbook resume --all --reason interrupted`")

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from agentbook.base import displays
-from agentbook.book.runtime.marimo_cells import in_marimo_page
+from agentbook.cell_identity.marimo_cells import in_marimo_page
 
 live_views: dict[str, Callable[..., Any]] = {}
 """What IPython's extension provides: ``waited``, ``find_card`` and ``keep_card``. Empty without it."""

@@ -10,8 +10,9 @@ from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import Any, TypeVar
 
+from agentbook.base import system
 from agentbook.base.optional_libraries import ipython_display
-from agentbook.book.runtime.loop_thread import LoopThread, process_kind
+from agentbook.book.runtime.loop_thread import LoopThread
 from agentbook.durable.runs.run_index import Report, no_report
 from agentbook.views import words
 
@@ -28,7 +29,7 @@ Draw = Callable[[str, int, int], object]
 @contextmanager
 def reading_progress(*, is_wanted: bool = True, describe: Describe = words.progress) -> Generator[Report]:
     """Yield the function that reports progress. It is cheap enough to call for every run."""
-    is_kernel = process_kind() == "kernel"
+    is_kernel = system.is_kernel()
     is_terminal = sys.stderr is not None and sys.stderr.isatty()  # pyright: ignore[reportUnnecessaryComparison] - None under pythonw
     # A bar from a tool's or a web server's thread would appear in unrelated output.
     is_foreground = threading.current_thread() is threading.main_thread()

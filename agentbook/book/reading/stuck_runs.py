@@ -90,7 +90,7 @@ def _pending(item: Waiting) -> Reason:
 
 
 async def _at_rest(connection: Connection, run: RunSnapshot) -> Reason | None:
-    if run.driver == "cell":
+    if run.is_block:
         return await _without_caller(connection, run)
     step = run.step
     subject = waiting(step, Driver.idle_text) or Driver.idle_text
@@ -111,11 +111,11 @@ async def _while_running(connection: Connection, run: RunSnapshot) -> Reason | N
     holder = await ask_holder(connection, run.run, run.step_name)
     if isinstance(holder, Stalled):
         lease = f"it will be taken over after {connection.settings.ack_wait:g} s"
-        advice = "Wake or stop that process" if run.driver == "cell" else f"Wake that process, or {lease}"
+        advice = "Wake or stop that process" if run.is_block else f"Wake that process, or {lease}"
         return Reason("stalled", f"is held by an unresponsive process. {advice}.")
     if holder is not None:
         return await _with_holder(connection, run, holder)
-    if run.driver == "cell":
+    if run.is_block:
         return await _without_caller(connection, run)
     return await _without_holder(connection, run)
 
@@ -126,8 +126,8 @@ async def _with_holder(connection: Connection, run: RunSnapshot, holder: Holder)
             advice = "Is the model reachable? You can press Ctrl-C, fix the problem and restart: the run resumes."
             text = f"is retrying its model: {sentence(failed.error.message, 300)} {advice}"
             return Reason("model_retry", text, subject=failed.model)
-        case Timer() as timer if run.driver == "cell" and timer.wake_at > now_of(connection):
-            # Only a cell sleeps in place. In other runs, this timer is the timeout of a call in flight.
+        case Timer() as timer if run.is_block and timer.wake_at > now_of(connection):
+            # Only a block sleeps in place. In other runs, this timer is the timeout of a call in flight.
             return Reason("wait", f"is waiting until {instant(timer.wake_at)}. {_MEANWHILE}", subject=timer.wake_at)
         case _:
             force = f"To take the run over now, use book.attach({run.run!r}, force=True)"

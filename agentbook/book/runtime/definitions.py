@@ -24,15 +24,16 @@ from agentbook.agents.worker.who_executes_a_run import (
     kind_of,
     may_continue,
 )
+from agentbook.base import system
 from agentbook.base.clock import SystemClock
 from agentbook.base.errors import NotFound, OperationRejected
 from agentbook.base.ids import root_of
 from agentbook.base.notices import notify
 from agentbook.base.optional_libraries import ipython_shell
-from agentbook.book.runtime.loop_thread import process_kind, refuse_on_our_loops
-from agentbook.book.runtime.marimo_cells import app_visitor
-from agentbook.book.runtime.notebook_origin import here, name_now, whose
+from agentbook.book.runtime.loop_thread import refuse_on_our_loops
 from agentbook.book.runtime.services import Runtime
+from agentbook.cell_identity.marimo_cells import app_visitor
+from agentbook.cell_identity.origin import here, name_now, whose
 from agentbook.durable.calls.provenance import ChangeWarnings, provenance_of
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.records import timestamp
@@ -441,7 +442,7 @@ class Definitions:
         origin = here()
         if origin is not None:
             self._runtime.worker.known.notebook = origin.notebook
-            if process_kind() == "kernel":
+            if system.is_kernel():
                 ipython_shell().events.register("post_run_cell", self._after_cell)
         return origin
 

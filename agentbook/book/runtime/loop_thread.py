@@ -28,7 +28,7 @@ from agentbook.base.errors import JournalUnavailable, UsageError
 from agentbook.base.notices import notify
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.base.tracebacks import fold
-from agentbook.book.runtime.marimo_cells import in_marimo_page
+from agentbook.cell_identity.marimo_cells import in_marimo_page
 from agentbook.durable.calls.replay.code_tasks import UserLoop
 from agentbook.durable.journal.error_locations import remember_user_line
 from agentbook.jetstream.client.refusals import NotConnected
@@ -387,7 +387,3 @@ def detached(run: str) -> str:
         # The process is about to exit, and it may be this run's worker.
         return f"Stopped waiting for run {run}. If this process was executing it, run the script again to resume it."
     return f"Run {run} continues without this cell. To end it: %cancel {run}"
-
-
-def process_kind() -> str:
-    return "kernel" if system.is_kernel() else "process"

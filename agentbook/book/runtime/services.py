@@ -14,7 +14,7 @@ from agentbook.agents.worker.worker import Worker
 from agentbook.base.errors import ConfigError, UsageError, ValueNotJournalable
 from agentbook.base.ids import root_of
 from agentbook.base.settings import Settings
-from agentbook.book.runtime.cell_runs import Cells
+from agentbook.book.runtime.block_runs import BlockRuns
 from agentbook.book.runtime.loop_thread import LoopThread, closed
 from agentbook.durable.calls.executions import learn_returned
 from agentbook.durable.journal.fenced_writer import Writer
@@ -104,7 +104,7 @@ class Runtime:
     connection: Connection
     engine: Engine
     worker: Worker
-    cells: Cells
+    block_runs: BlockRuns
     refusals: FencedHolders = field(default_factory=FencedHolders)
     pauses: dict[str, Callable[[], bool]] = field(default_factory=dict[str, Callable[[], bool]])
     last_run: str | None = None
@@ -158,8 +158,8 @@ class Runtime:
         return sorted({writer.place.run for writer in writers if writer.has_unsaved_outcomes})
 
     def writers(self) -> list[Writer]:
-        cells = list(self.cells.held.values())
+        held_runs = list(self.block_runs.held.values())
         writers = list(self.worker.writers())
-        for cell in cells:
-            writers += cell.turn.writers()
+        for held in held_runs:
+            writers += held.turn.writers()
         return writers

@@ -23,7 +23,6 @@ from weakref import WeakValueDictionary
 from agentbook.base import system
 from agentbook.base.notices import print_notice
 from agentbook.base.optional_libraries import ipython_shell
-from agentbook.book.runtime.loop_thread import process_kind
 
 _POLL_SECONDS = 0.05
 
@@ -50,7 +49,7 @@ async def one_prompt_at_a_time() -> AsyncGenerator[None]:
 
 
 def front_end_of_caller() -> Terminal | KernelCell:
-    return KernelCell() if process_kind() == "kernel" else Terminal()
+    return KernelCell() if system.is_kernel() else Terminal()
 
 
 class Terminal:

@@ -19,6 +19,7 @@ from types import FrameType
 from typing import NoReturn
 
 from agentbook.agents.worker.event_loops import within_run
+from agentbook.base import system
 from agentbook.base.errors import AgentbookError, OperationRejected, UsageError
 from agentbook.base.ids import root_of
 from agentbook.base.notices import redacted
@@ -26,7 +27,6 @@ from agentbook.base.user_files import is_user_file
 from agentbook.book.commands import operations
 from agentbook.book.reading.interventions import for_user
 from agentbook.book.runtime.core import Core
-from agentbook.book.runtime.loop_thread import process_kind
 from agentbook.book.waiting.front_end import KernelCell
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import waiting_in
@@ -65,7 +65,7 @@ def failing_if_unanswered(core: Core, run: str, *, has_timeout: bool = False) ->
         UsageError: the run has a question that nothing answers.
     """
     task = asyncio.current_task()
-    if not os.environ.get(UNDER_TEST) or process_kind() != "kernel" or task is None:
+    if not os.environ.get(UNDER_TEST) or not system.is_kernel() or task is None:
         yield
         return
     watch = _QuestionWatch(core, root_of(run), has_timeout=has_timeout)

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.book.reading.live_display import live_views
-from agentbook.book.runtime.saved_cells import editor
 from agentbook.book.waiting.front_end import KernelCell, Terminal, front_end_of_caller
 from agentbook.book.waiting.prompts import ask_while_waiting
 from agentbook.book.waiting.waiting_reasons import cell_waits
+from agentbook.cell_identity.saved_cells import editor
 
 if TYPE_CHECKING:
     from agentbook import Run

@@ -20,8 +20,7 @@ from agentbook.base.settings import Settings, url_from_environment
 from agentbook.book.reading.outcome import outcome_of
 from agentbook.book.reading.stuck_runs import Reason, why_stuck
 from agentbook.book.runtime.core import Core
-from agentbook.book.runtime.loop_thread import process_kind
-from agentbook.book.runtime.marimo_cells import waiting_cell
+from agentbook.cell_identity.marimo_cells import waiting_cell
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.drivers import asked_by
 from agentbook.durable.runs.pending_items import ASKING
@@ -64,7 +63,7 @@ async def outcome_with_reasons(
 
 async def watch(core: Core, run: str, known: set[str], *, is_fork: bool = False) -> None:
     """Report why a run is blocked, until cancelled. `known` collects reported reasons. Runs on the service loop."""
-    if process_kind() == "kernel" and not is_fork:
+    if system.is_kernel() and not is_fork:
         return
     before: set[str] = set()
     pause = _PAUSE

@@ -1,6 +1,6 @@
 """How a run pauses for a sleep, an answer or a resolution (internals/calls.md, Waiting).
 
-A cell waits in place. Anywhere else the run pauses: it holds no claim and no worker, and its code is suspended
+A block waits in place. Anywhere else the run pauses: it holds no claim and no worker, and its code is suspended
 (`TurnJournal.suspend`). A pause is the holder's last record, so the run pauses only after all other calls have finished
 and are recorded. `PauseCoordinator` writes one pause for all blocked calls.
 """

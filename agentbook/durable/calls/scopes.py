@@ -1,4 +1,4 @@
-"""What encloses the current code: a run, a cell's block, a saga, a tool, a step.
+"""What encloses the current code: a run, a block, a saga, a tool, a step.
 
 All of them are on one stack, which tasks and threads inherit from the code that starts them. To let code find out that
 it runs inside something else, subclass `Scope` instead of adding a context variable.

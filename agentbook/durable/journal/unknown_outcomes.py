@@ -206,7 +206,7 @@ def halt_signal(pause: Pause, call: Call, book: str) -> ResumeHalt:
 
 
 def unpaused_halt(halted: Halted, *, brief: bool = False, book: str = "") -> ResumeHalt:
-    """Return the `ResumeHalt` exception for a call with no pause record: in a cell, or before the pause is written.
+    """Return the `ResumeHalt` exception for a call with no pause record: in a block, or before the pause is written.
 
     Args:
         brief: shorten the reason to one line, as in a pause.

@@ -166,7 +166,7 @@ class NamedRecords:
     ) -> TimerFired:
         """Record that a durable sleep (once per `name`) or one of the code's own timers has fired.
 
-        `step` is the name in the code and the digest of the safe step that a cell's timeout has interrupted.
+        `step` is the name in the code and the digest of the safe step that a block's timeout has interrupted.
         """
         asked, args = step or (None, None)
         fields = _present(name=name, code=code, waited=waited, asked=asked, args=args)

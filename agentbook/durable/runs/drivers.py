@@ -1,6 +1,6 @@
-"""`Driver`: what a stored run waits for, which depends on whether workers or a cell execute it.
+"""`Driver`: what a stored run waits for, which depends on whether workers or `book.run` blocks execute it.
 
-A worker announces each wait with a pause, which the engine copies into the snapshot. A cell waits under its claim, so
+A worker announces each wait with a pause, which the engine copies into the snapshot. A block waits under its claim, so
 its waits must be read from its journal and its sub-agents.
 """
 
@@ -57,12 +57,12 @@ class Driver:
         return True
 
 
-class _CellDriver(Driver):
+class _BlockDriver(Driver):
     idle_text = "for its cell or script to run again"
     replay_caveat = "a cell replays only the steps that it still calls"
 
     async def holding(self, connection: Connection, run: RunSnapshot) -> Holding:
-        return "waiting"  # the run has no tasks, and the next cell checks liveness itself before taking over
+        return "waiting"  # the run has no tasks, and the next block checks liveness itself before taking over
 
     async def questions(self, connection: Connection, run: RunSnapshot) -> list[str]:
         if run.shown.ended:
@@ -108,12 +108,12 @@ class _CellDriver(Driver):
 
 
 def driver_of(run: RunSnapshot) -> Driver:
-    return _CellDriver() if run.driver == "cell" else Driver()
+    return _BlockDriver() if run.is_block else Driver()
 
 
 async def needs_caller(connection: Connection, run: RunSnapshot) -> bool:
     """Return whether the run can resume only when a script, request or cell enters it again."""
-    if run.driver != "cell" or run.shown.ended or run.suspended:
+    if not run.is_block or run.shown.ended or run.suspended:
         return False
     return await living_holder(connection, run, wait=False) is None
 
@@ -126,8 +126,8 @@ def asked_by(run: RunSnapshot) -> list[str]:
 
 
 def waits_unannounced(run: RunSnapshot) -> bool:
-    """Return whether the run's pending items can change without a new snapshot, as they do while a cell holds it."""
-    return run.driver == "cell" and run.step.status == "running" and not run.suspended
+    """Return whether the run's pending items can change without a new snapshot, as they do while a block holds it."""
+    return run.is_block and run.step.status == "running" and not run.suspended
 
 
 async def open_agents(connection: Connection, run: RunSnapshot) -> list[RunSnapshot]:

@@ -50,8 +50,8 @@ async def deliver_if_asked(connection: Connection, early: StoredInput) -> None:
         return
     if early.state == "reserved":
         await _hand_over(connection, early)
-    if current.snapshot.driver == "cell" and not early.question.startswith(f"{early.run}~"):
-        return  # the cell delivers while it waits: its journal does not say which questions it has given up
+    if current.snapshot.is_block and not early.question.startswith(f"{early.run}~"):
+        return  # the block delivers while it waits: its journal does not say which questions it has given up
     facts = await storage.facts_asking(connection, current.snapshot, early.question)
     for question in list(facts.questions.values()):
         if facts.is_open(question.id) and early.question in (question.id, question.asked):

@@ -14,7 +14,7 @@ from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.redaction_notices import announce
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.dispatching import ensure
-from agentbook.durable.runs.snapshots import CELL_TYPE, RunSnapshot
+from agentbook.durable.runs.snapshots import BLOCK_TYPE, RunSnapshot
 from agentbook.durable.runs.storage import Versioned
 from agentbook.durable.runs.transitions import with_clocks_started
 from agentbook.jetstream.client.connection import Connection
@@ -83,7 +83,7 @@ def attachable(run: RunSnapshot, requested: RunSnapshot) -> None:
     if _identity(run) != _identity(requested):
         pairs = zip(_IDENTITY, _identity(run), _identity(requested), strict=True)
         differences = " and ".join(name for name, old, new in pairs if old != new)
-        if "cell" in (run.driver, requested.driver):
+        if run.is_block or requested.is_block:
             differences = "way of being started"
         raise OperationRejected(
             f"Run id {run.run} is taken by a run with a different {differences}:\n  existing: {_describe(run)}\n  "
@@ -117,8 +117,8 @@ def _describe(run: RunSnapshot) -> str:
         source = f", a child of {run.parent}"
     elif run.origin:
         source = f", from {run.origin.name}"
-    if run.driver == "cell":
-        if run.shown_type == CELL_TYPE:
+    if run.is_block:
+        if run.shown_type == BLOCK_TYPE:
             return f"a block of book.run({run.run!r}){source}"
         return f"agent {run.shown_type}, called with Durable({run.run!r}){source}"
     mode_values = _identity(run)[-len(_MODES) :]

@@ -67,8 +67,8 @@ class Holder(_Notice):
         claim: the id of its claim, which may not be in the journal yet.
         position: the position of its current call.
         since: when it acquired the run (RFC 3339 UTC).
-        dispatch: the dispatch whose task it has, or 0 for a cell.
-        is_idle: True if a book keeps a cell's run for its next block, and no block or call is executing.
+        dispatch: the dispatch whose task it has, or 0 for a block.
+        is_idle: True if a book keeps a run for its next block, and no block or call is executing.
     """
 
     worker: str
@@ -208,7 +208,7 @@ async def missing_version(connection: Connection, run: RunSnapshot) -> str | Non
 
 
 async def living_holder(connection: Connection, run: RunSnapshot, *, wait: bool = True) -> str | None:
-    """Return the name of the process that holds a cell's run, or None if there is no live holder.
+    """Return the name of the process that holds a block's run, or None if there is no live holder.
 
     An unresponsive process may only be paused, so it counts as alive. `wait` allows a holder time to reconnect.
     """
@@ -230,7 +230,7 @@ async def living_holder(connection: Connection, run: RunSnapshot, *, wait: bool 
 Holding = Literal["idle", "waiting", "dispatched", "abandoned", "held"]
 """The state of a run's holder.
 
-``idle``: no holder, and the run can be dispatched. ``waiting``: the run is waiting, or belongs to a cell.
+``idle``: no holder, and the run can be dispatched. ``waiting``: the run is waiting, or belongs to a block.
 ``dispatched``: its task is queued. ``abandoned``: the holder is dead. ``held``: the holder is or may be alive.
 """
 

@@ -11,7 +11,7 @@ The HTML has no scripts and loads nothing. All text from models, tools and users
 | any request, immediately | ``{type: "heard", id}``; until then, the kernel is busy with a cell |
 | any request that fails | ``{type: "error", id, message}`` |
 
-The commands are those of `book/live/chat_actions.py`. A command for a halt carries its ``subject`` and ``since``, so
+The commands are those of `live_views/chat_actions.py`. A command for a halt carries its ``subject`` and ``since``, so
 that a duplicate cannot resolve the next halt. A notebook's card also accepts these, after which all its views get a
 snapshot of another run: ``show_try`` with the ``run`` of a try, ``show_newest``, ``show_original``, ``show_fork``,
 ``update``, and ``run_again`` with the ``position`` of a call whose panel has ``again``. The last two are ignored

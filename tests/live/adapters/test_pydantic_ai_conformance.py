@@ -43,7 +43,7 @@ class Engine:
         agent, prompt = self.asked[id_]
         if kept:
             async with (book := next(self.books)).run(run_id):
-                await asyncio.wrap_future(book.core.user.submit(copy(kept, book.core.cells.held[run_id])))
+                await asyncio.wrap_future(book.core.user.submit(copy(kept, book.core.block_runs.held[run_id])))
         book = next(self.books)
         # The suite attaches `Durable` before a run has its id, so its agent runs inside another one.
         async with book.run(run_id, takeover=True) as run, calling_agent(book, run_id):

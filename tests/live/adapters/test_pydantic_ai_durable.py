@@ -100,7 +100,7 @@ async def test_requests_at_once_do_the_work_of_each_id_once_and_hold_nothing_aft
     shop, shared = Shop("pay"), [Durable(f"order-{n}") for n in range(4)]
     answers = await asyncio.gather(*(shop.run(durable=each) for each in shared * 3))
     assert (set(answers), len(shop.asked), len(shop.paid)) == ({"go, paid"}, 8, 4)
-    assert not book.core.cells.held
+    assert not book.core.block_runs.held
 
 
 async def test_after_an_error_another_process_goes_on_and_limits_count_what_is_replayed(new_book):

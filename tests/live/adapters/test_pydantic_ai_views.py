@@ -15,7 +15,7 @@ from support.processes import wait_until
 
 from agentbook import Agent, Durable, ModelReply, OutcomeUnknown, ResumeHalt, ScriptedModel, tool
 from agentbook.base import failpoints
-from agentbook.book.live.chat_actions import act
+from agentbook.live_views.chat_actions import act
 from agentbook.models import ToolRequest
 from agentbook.views.chat.display import render_html
 

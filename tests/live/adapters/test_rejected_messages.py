@@ -12,7 +12,7 @@ from support.steered_loops import outline
 
 from agentbook import Agent, FunctionAgent, OperationRejected, RunHalted, RunStopped, journaled_tools
 from agentbook import open as open_book
-from agentbook.book.live.chat_actions import act
+from agentbook.live_views.chat_actions import act
 from agentbook.testing import assert_replays
 
 

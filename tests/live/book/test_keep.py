@@ -12,10 +12,10 @@ from support.processes import wait_until
 from agentbook import FunctionAgent, OperationRejected, RunStopped, ToolCall, journaled_tools, tool
 from agentbook.base.ids import CELL_REQUEST
 from agentbook.book.commands import operations
-from agentbook.book.live.presenters import RunViews
 from agentbook.durable.journal.approval_requests import approval_id
 from agentbook.durable.runs import answers
 from agentbook.durable.runs.answers import Amendment
+from agentbook.live_views.presenters import RunViews
 from agentbook.views.chat.exchanges import exchange_of
 
 routes = pytest.mark.parametrize("agent", [planned_agent, planned_pydantic_agent], ids=["Agent", "Pydantic AI"])

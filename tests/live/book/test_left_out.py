@@ -9,9 +9,9 @@ from support.processes import wait_until
 from agentbook import Agent, RunStopped, ToolCall, compare, tool
 from agentbook.base.ids import CELL_REQUEST, OPENING
 from agentbook.book import tries
-from agentbook.book.live.presenters import RunViews
 from agentbook.book.starting import Starter
 from agentbook.durable.calls.rereads import Checked
+from agentbook.live_views.presenters import RunViews
 from agentbook.views.card import for_execution
 from agentbook.views.chat.display import render_html
 from agentbook.views.chat.exchanges import exchange_of

@@ -16,16 +16,16 @@ from typer.testing import CliRunner
 import agentbook
 from agentbook import AgentbookWarning, OutcomeUnknown, workflow
 from agentbook.base.errors import ResumeHalt, UsageError
-from agentbook.book.live import book_follower, dashboard_runs
-from agentbook.book.live.book_follower import LiveRuns
-from agentbook.book.live.presenters import DashboardPresenter
 from agentbook.book.monitoring.diagnosis import count_runs
 from agentbook.book.monitoring.metrics import MetricsReader
-from agentbook.book.reading import progress
+from agentbook.book.reading import dashboard_runs, progress
 from agentbook.cli.app import app
 from agentbook.durable.runs import periodic_repair, storage
 from agentbook.durable.runs.run_index import SEGMENT_SIZE
 from agentbook.durable.runs.snapshots import StepSnapshot
+from agentbook.live_views import book_follower
+from agentbook.live_views.book_follower import LiveRuns
+from agentbook.live_views.presenters import DashboardPresenter
 from agentbook.views.dashboard import RunQuery
 
 
@@ -309,10 +309,10 @@ def test_an_unknown_step_stays_pending_when_its_block_has_finished(book):
         async with book.run("r") as run:
             with suppress(ResumeHalt):
                 await run.step("pay", pay, replay="unsafe")
-            book.core.cells.held["r"].finished = True
+            book.core.block_runs.held["r"].finished = True
 
     asyncio.run(cell())
-    book.core.user.call(book.core.cells.release, "r")
+    book.core.user.call(book.core.block_runs.release, "r")
     assert book.get("r").status == "completed"
     assert [item.name for item in book.pending()] == ["pay"]
 

@@ -78,7 +78,7 @@ async def test_every_view_says_how_a_zombies_call_ended_and_why_its_write_was_re
     fenced = asyncio.create_task(zombie())
     await stalled.wait()
     # A frozen process has no heartbeat, which would find the fence before the write does.
-    await asyncio.wrap_future(first.core.user.submit(first.core.cells.held["r"]._stop_watching()))
+    await asyncio.wrap_future(first.core.user.submit(first.core.block_runs.held["r"]._stop_watching()))
     async with second.run("r", takeover=True) as run:
         await code(run, no_stall)
     woken.set()

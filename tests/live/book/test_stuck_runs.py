@@ -16,10 +16,10 @@ from support.processes import environment, wait_until
 from typer.testing import CliRunner
 
 from agentbook import Budget, crashlab, handler
+from agentbook.blocks.claims import first_snapshot_of_block
 from agentbook.book.reading.live_facts import at_work
 from agentbook.book.reading.stuck_runs import why_stuck
 from agentbook.book.runtime.code_loading import load_source
-from agentbook.cells.claims import first_of_cell
 from agentbook.cli.app import app
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.engine import Engine
@@ -143,7 +143,7 @@ def test_no_command_is_advised_for_a_run_that_only_its_cell_can_continue(new_boo
 
 @pytest.mark.anyio
 async def test_a_holder_that_dies_while_it_is_probed_is_shown_as_gone(connection):
-    run = first_of_cell("order", book="gone", created="2026-01-01T00:00:00.000Z")
+    run = first_snapshot_of_block("order", book="gone", created="2026-01-01T00:00:00.000Z")
 
     async def die(_):
         await holder.close()

@@ -13,12 +13,12 @@ from support.processes import wait_until
 from agentbook import load
 from agentbook.base.ids import CELL_REQUEST, OPENING
 from agentbook.book import tries
-from agentbook.book.live.chat_actions import act
-from agentbook.book.live.fork_actions import compare_with_other
-from agentbook.book.live.presenters import RunViews
 from agentbook.book.starting import Starter
 from agentbook.durable.calls.rereads import Checked
 from agentbook.durable.runs.snapshots import Why
+from agentbook.live_views.chat_actions import act
+from agentbook.live_views.fork_actions import compare_with_other
+from agentbook.live_views.presenters import RunViews
 from agentbook.views.card import for_execution
 from agentbook.views.chat.display import render_html
 from agentbook.views.chat.exchanges import exchange_of

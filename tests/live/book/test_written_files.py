@@ -8,9 +8,9 @@ from support.full_disk import file_size_limit
 import agentbook
 from agentbook import Agent, ScriptedModel, UsageError
 from agentbook.base import system
-from agentbook.book.recordings.exchanges import BlockExchange, RecordingFile
 from agentbook.durable.runs import backups
 from agentbook.models.model import BlockCall
+from agentbook.recordings.exchanges import BlockExchange, RecordingFile
 
 pytestmark = pytest.mark.rule("a-file-replaces-only-its-kind")
 

@@ -19,7 +19,7 @@ def in_workflow(book, program):
     book.start(host, run_id=RUN).wait()
 
 
-def in_cell(book, program):
+def in_block(book, program):
     async def cell():
         async with book.run(RUN) as run:
             await program(run)
@@ -45,7 +45,7 @@ def in_tool(book, program):
     book.start(Agent("host", model=model, tools=[work]), "Work.", run_id=RUN).wait()
 
 
-HOSTS = {"workflow": in_workflow, "cell": in_cell, "handler": in_handler, "tool": in_tool}
+HOSTS = {"workflow": in_workflow, "cell": in_block, "handler": in_handler, "tool": in_tool}
 
 
 def main():

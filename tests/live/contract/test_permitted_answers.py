@@ -23,12 +23,12 @@ from support.processes import wait_until
 
 import agentbook
 from agentbook import Agent, AgentbookError, Budget, OperationRejected, Run, RunHalted, workflow
-from agentbook.book.live.book_follower import LiveRuns
-from agentbook.book.live.chat_actions import act
-from agentbook.book.live.presenters import RunViews
 from agentbook.book.waiting import prompts
 from agentbook.durable.runs import control, storage
 from agentbook.durable.runs.pending_items import AnswerName, WaitingKind
+from agentbook.live_views.book_follower import LiveRuns
+from agentbook.live_views.chat_actions import act
+from agentbook.live_views.presenters import RunViews
 from agentbook.views.chat.buttons import message_for
 from agentbook.views.dashboard import RunQuery
 

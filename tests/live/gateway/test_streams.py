@@ -16,9 +16,9 @@ from support.processes import wait_until
 from support.tiers import times
 
 from agentbook import Agent, ScriptedModel, workflow
-from agentbook.book.live.followers import LiveChat, LiveRun
 from agentbook.gateway.streams import encode_event
 from agentbook.jetstream.client.streams import JOURNAL
+from agentbook.live_views.followers import LiveChat, LiveRun
 
 PATHS = {"journal": "/runs/{}/steps/main/journal?from=1&follow=1", "events": "/runs/{}/events"}
 

@@ -27,7 +27,7 @@ from support.providers.script import Answer, Call
 
 import agentbook
 from agentbook import crashlab
-from agentbook.book.cells.run_blocks import CellRun
+from agentbook.book.blocks.run_blocks import BlockContext
 from agentbook.cli.app import app as command_line
 from agentbook.jetstream.server import embedded
 from agentbook.notebook.magics import MAGICS
@@ -263,7 +263,7 @@ def test_every_method_that_a_page_mentions_exists():
         "call": [agentbook.ToolCall, agentbook.Call],
         "crashlab": [crashlab],
         "ctx": [agentbook.TaskContext],
-        "run": [agentbook.Run, agentbook.WorkflowContext, CellRun],
+        "run": [agentbook.Run, agentbook.WorkflowContext, BlockContext],
     }
     used = mentions(rf"(?:await |with |async with )?({'|'.join(owners)})\.(\w+)(?:\(|$)")
     missing = [

@@ -22,7 +22,7 @@ from agentbook import (
     tool,
     workflow,
 )
-from agentbook.book.live.book_follower import LiveRuns
+from agentbook.live_views.book_follower import LiveRuns
 from agentbook.views.dashboard import RunQuery
 
 

@@ -17,11 +17,11 @@ from support.providers.script import Answer, Call, Held, Search
 
 import agentbook
 from agentbook import Agent, RunWaiting, ScriptedModel, ToolCall, python_tool, sub_agent, tool, workflow
-from agentbook.book.live.call_log import showing_calls
-from agentbook.book.live.presenters import RunViews
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.call_previews import RequestPreview
 from agentbook.durable.runs import control
+from agentbook.live_views.call_log import showing_calls
+from agentbook.live_views.presenters import RunViews
 
 THOUGHT = "The table covers four years, so I divide by four."
 SEARCH = Search("Seattle rainfall", {"https://example.org/normals": "Climate normals"})

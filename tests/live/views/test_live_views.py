@@ -10,9 +10,9 @@ from support.deadlines import DEADLINE
 from support.processes import wait_until
 
 from agentbook import Agent, Image, SagaAborted, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
-from agentbook.book.live.followers import LiveChat, LiveRun, LiveTimeline
 from agentbook.book.reading.live_facts import facts_now
 from agentbook.book.run import as_loaded
+from agentbook.live_views.followers import LiveChat, LiveRun, LiveTimeline
 
 
 @handler("ends")

@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 
 from agentbook import RunHalted, StepMismatch, workflow
 from agentbook.base.errors import OperationRejected, UsageError
-from agentbook.book.live.chat_actions import act
 from agentbook.cli.app import app
+from agentbook.live_views.chat_actions import act
 
 pytestmark = [pytest.mark.filterwarnings("ignore::agentbook.AgentbookWarning")]
 

@@ -18,8 +18,8 @@ from agentbook.durable.calls.replay.code_execution import execution_of
 from agentbook.durable.calls.replay.code_tasks import CodeTask
 from agentbook.durable.calls.run_services import AgentLike
 
-CANCELLED_BY_CELL = "cancelled by the cell"
-"""The message with which a cell's code cancels a call. The stop button does not use it, and leaves an agent running."""
+CANCELLED_BY_BLOCK = "cancelled by the block"
+"""The message with which a block cancels a call. The stop button does not use it, and leaves an agent running."""
 
 
 def agent_call(name: str, agent: object, message: object, *, repeat: bool = False) -> StepCall:
@@ -68,7 +68,7 @@ async def outcome(
                 return ended
             await wait(ended.error)
     except asyncio.CancelledError as cancelled:
-        if pausing.is_active or (CANCELLED_BY_CELL in cancelled.args and not pausing.journal.stopped):
+        if pausing.is_active or (CANCELLED_BY_BLOCK in cancelled.args and not pausing.journal.stopped):
             # Cancelled by a timeout of the code, or by a failed sibling.
             await pausing.admitted()
             await steps.cancel_agent(call)

@@ -53,7 +53,7 @@ NOT_RECORDED = object()
 async def admit_run(other: str, *, read_only: bool = False) -> None:
     """Record in the calling runs that their code starts or enters the run or batch `other`. Call it first, on any loop.
 
-    A cell, and the own code of a workflow, a handler or a safe tool, record an unsafe step, which passes the gate. A
+    A block, and the own code of a workflow, a handler or a safe tool, record an unsafe step, which passes the gate. A
     thread records none, but is refused after a halt or a timeout. Any code pins the errors that it may have seen,
     because the run may be their fallback. That is all for a run that is `read_only`.
 
@@ -240,8 +240,8 @@ async def replaying_failure(
 
 
 def is_on_loop_of(execution: CodeExecution) -> bool:
-    """Return whether the caller is on the event loop of the execution's code, which for a cell is the kernel's."""
-    return running_loop() is (execution.order.cell_loop or runtime_of(execution).loop)
+    """Return whether the caller is on the event loop of the execution's code, which for a block is the kernel's."""
+    return running_loop() is (execution.order.block_loop or runtime_of(execution).loop)
 
 
 def call_soon(execution: CodeExecution, update: Callable[[], None]) -> None:
@@ -257,12 +257,12 @@ def _callers() -> list[CodeTask]:
     """Return the calling task in each execution whose own code, or a thread of it, is calling. A step has none."""
     if StepScope.enclosing():
         return []
-    return [task or task_of_cell(execution) for execution, task in calling_code()]
+    return [task or task_of_block(execution) for execution, task in calling_code()]
 
 
-def task_of_cell(block: CodeExecution) -> CodeTask:
-    """Return the calling task of a cell's block. A thread counts as its first task."""
-    return block.cell_task() if is_on_loop_of(block) else block.root
+def task_of_block(block: CodeExecution) -> CodeTask:
+    """Return the calling task of a block. A thread counts as its first task."""
+    return block.block_task() if is_on_loop_of(block) else block.root
 
 
 def _is_certain_failure(error: BaseException) -> bool:

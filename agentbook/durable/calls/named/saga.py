@@ -281,7 +281,7 @@ class Sagas:
         return not all(saga_compensation.saga_has_ended(facts, name) for name in started - settled)
 
     def enter_scope(self, saga: str) -> None:
-        """Mark the current task as inside a saga's block. A cell calls it too, because `enter` runs in another task."""
+        """Mark the current task as inside a saga's block. `BlockSaga` must call it: `enter` runs in another task."""
         self.leave_scope(saga)
         _SagaScope(self, saga).enter()
 

@@ -119,7 +119,7 @@ class StepMatcher:
         calls = {name: (step.asked, step.args) for name, step in recorded}
         identities = set(calls.values())
         for code, fired in self._named.facts.fired.items():
-            # A cell's step that timed out keeps its place, or it would get the result of the next equal call.
+            # A block's step that timed out keeps its place, or it would get the result of the next equal call.
             if fired.asked and (fired.asked, fired.args) in identities:
                 calls.setdefault(code.removeprefix("around "), (fired.asked, fired.args))
         for name, start in self._named.facts.safe_starts.items():

@@ -218,7 +218,7 @@ class StepRunner:
     ) -> bool:
         """Halt the run if a step has no outcome. Return True when the run resumes, or False if nothing was blocked.
 
-        If the code cannot be suspended, as in a cell, raise `ResumeHalt` or `StepMismatch` instead.
+        If the code cannot be suspended, as in a block, raise `ResumeHalt` or `StepMismatch` instead.
         """
         if len(ends) == 1 and ends[0].record is not None:
             return False  # fast path
@@ -287,7 +287,7 @@ class StepRunner:
         await self._wait_for_hold(call, hold)
 
     async def _wait_for_hold(self, call: StepCall, hold: Hold) -> None:
-        """Pause the run for a hold, or wait in place where it cannot be replayed. A cell overrides this."""
+        """Pause the run for a hold, or wait in place where it cannot be replayed. A block overrides this."""
         signals = hold.as_signals(self._place.run)
         if hold.until is not None and not hold.signals and self._checks.unreplayed_call():
             await self._wait_in_place(call, hold.until, hold.reason)

@@ -1,4 +1,4 @@
-"""`WorkflowContext`: the durable calls that the code of a cell, a workflow or a handler can make.
+"""`WorkflowContext`: the durable calls that the code of a block, a workflow or a handler can make.
 
 The state behind them is in `workflow_runtime.py`, which identifies a step. `step_runner.py` then runs the step. Other
 calls go to `parallel.py`, `saga.py` or `questions_and_sleeps.py`.

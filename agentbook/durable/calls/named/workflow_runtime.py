@@ -52,12 +52,12 @@ class WorkflowRuntime:
     - To execute the code: enter `code`.
     - To end it: `idle` waits for its calls, `drain` only for the running steps, and `cancel` interrupts them.
 
-    This class and its parts behave as on a worker. `agentbook.cells` overrides what differs in a cell.
+    This class and its parts behave as on a worker. `agentbook.blocks` overrides what differs in a block.
 
     Attributes:
         id: the run id. `place` also has the turn and the attempt.
         loop: the event loop on which its methods must be called.
-        main: the execution of the code. A cell's blocks have their own: see `execution`.
+        main: the execution of the code. Blocks have their own: see `execution`.
         runner: runs identified steps, and `waits` runs questions and sleeps.
         steps: the steps in flight, and the keys and values of recorded ones.
         named: writes the records of named calls.
@@ -150,7 +150,7 @@ class WorkflowRuntime:
 
     @property
     def execution(self) -> CodeExecution:
-        """The execution that is making a call. In a cell, each block has its own."""
+        """The execution that is making a call. Each `book.run` block has its own."""
         caller = active_task.get()
         return self.main if caller is None else execution_of(caller)
 

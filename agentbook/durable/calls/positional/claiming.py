@@ -53,7 +53,7 @@ class JournalRequest:
         began_in: the prefix of the run's idempotency keys, if the run started in another book.
         remote: True for a remote worker. Its name is unique to this task, and it may outlive this process.
         on_open: called with the journal once it is claimed, and with those of its sub-agents.
-        cell_book: the id of the book whose cell drives the run. It hosts no suspended code.
+        block_book: the id of the book whose block drives the run. It hosts no suspended code.
         changed: as `Claim.changed`.
         initial_state: as `RunSnapshot.initial_state`. The journal's first claim lists those values.
     """
@@ -72,14 +72,14 @@ class JournalRequest:
     began_in: str | None = None
     remote: bool = False
     on_open: Callable[[TurnJournal], None] | None = None
-    cell_book: str = ""
+    block_book: str = ""
     changed: str = ""
     initial_state: str | None = None
 
     @property
     def process(self) -> str:
         """As `Claim.process`. For a remote worker, it is the name without the suffix of this task."""
-        return self.worker.rpartition(" ")[0] if self.remote else process_of(self.book or self.cell_book)
+        return self.worker.rpartition(" ")[0] if self.remote else process_of(self.book or self.block_book)
 
 
 def process_of(book: str) -> str:

@@ -109,7 +109,7 @@ class AbandonedCalls:
     def task_ended(self, task: asyncio.Task[Any], parent: CodeTask) -> None:
         """Excuse the cancellations that directly follow the failure of a task. Call it before its group learns of that.
 
-        A workflow's timers fire only while its code is idle. A cell's may fire at any time, so a cell excuses nothing.
+        A workflow's timers fire only while its code is idle. A block's may fire at any time, so it excuses nothing.
         """
         self._parents.pop(task.cancelling, None)
         error = task.exception() if self._watched and not task.cancelled() else None

@@ -47,7 +47,7 @@ class CodeClock:
 
     @property
     def age(self) -> float:
-        """The real seconds since the execution started. A cell's timeouts run on its kernel's clock, not the book's."""
+        """The real seconds since the execution started. A block's timeouts use its kernel's clock, not the book's."""
         return time.monotonic() - self._started_monotonic
 
     def advance(self, instant: datetime) -> None:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, cast
 from agentbook.durable.calls.replay.abandoned_calls import AbandonedCalls
 from agentbook.durable.calls.replay.code_clock import CodeClock
 from agentbook.durable.calls.replay.code_tasks import (
-    CellTasks,
+    BlockTasks,
     CodeTask,
     StepScope,
     UserLoop,
@@ -39,7 +39,7 @@ from agentbook.durable.journal.fenced_writer import Writer
 
 
 class CancelledCall(NamedTuple):
-    """A cancelled call of a cell: its name in the journal, its caller, and the age of the execution in seconds.
+    """A cancelled call of a block: its name in the journal, its caller, and the age of the execution in seconds.
 
     `step` is `StepCall.what` for a safe step.
     """
@@ -51,14 +51,14 @@ class CancelledCall(NamedTuple):
 
 
 class CodeExecution:
-    """One execution of a workflow, a cell's block, a handler or a safe tool.
+    """One execution of a workflow, a block, a handler or a safe tool.
 
     It tracks the code's tasks, and delivers results and timers to them in the recorded order. Each other rule of replay
     keeps its state in a part of its own. The comments in `__init__` name a program that needs each attribute.
     """
 
     __slots__ = (
-        "_cell",
+        "_block_tasks",
         "_within",
         "abandoned",
         "cancelled_calls",
@@ -86,18 +86,18 @@ class CodeExecution:
 
         # The code's `WorkflowContext`. `await book.start(child)` is not passed one, but is recorded as its step.
         self.run: object = None
-        # For a cell, the sequence at which this try started; otherwise 0. A rerun repeats a step that failed before.
+        # For a block, the sequence at which this try started; otherwise 0. A rerun repeats a step that failed before.
         self.since = since
         # True once the code and all its calls have ended. A timer that a leftover task sets then is an ordinary one.
         self.over = False
-        # True once a cell's block has exited. A task from `create_task(pay(run))` may still make calls.
+        # True once a block has exited. A task from `create_task(pay(run))` may still make calls.
         self.left = False
 
         # The tasks that have not ended. In `gather(a(), b())`, `a` may have to wait until `b` has matched its step.
         self.root = CodeTask(self)
         self.tasks = {self.root}
-        # The tasks of a cell's `gather`, which the kernel's loop does not report. None outside of cells.
-        self._cell: CellTasks | None = None
+        # The tasks of a block's `gather`, which the kernel's loop does not report. None outside of blocks.
+        self._block_tasks: BlockTasks | None = None
         # The callers of nested steps, as in `run.step("outer", lambda: run.step("inner", f, replay="safe"))`.
         self._within: dict[str, CodeTask] = {}
 
@@ -110,14 +110,14 @@ class CodeExecution:
         self.timers = CodeTimers(services.clock, fired)
         # That timeout keeps its deadline after a crash, and `run.now()` returns the same times again.
         self.clock = CodeClock(services.clock, writer.fold, recorded.marks(turn))
-        # The same timeout in a cell, which is seen only as a cancelled call, and recorded once a call depends on it.
+        # The same timeout in a block, which is seen only as a cancelled call, and recorded once a call depends on it.
         self.cancelled_calls: tuple[CancelledCall, ...] = ()
 
         # `for card in cards: await run.step("charge", charge, card)` finds the record of each card.
         self.matched = MatchedSteps()
         # `while not await run.step("poll", poll, replay="safe")` makes equal calls, and each has its own record.
         self.counts: Counter[Hashable] = Counter()
-        # A cell that is run again after an edit, or after an error.
+        # A block that is run again after an edit, or after an error.
         self.earlier = EarlierTries(writer.fold.upto)
 
         # The rest keeps a program from paying twice, and `ReplayCheck` reads it before each unsafe call.
@@ -144,15 +144,15 @@ class CodeExecution:
         """Return the task for a step's function. It is not in the task tree, because a replay may skip the function."""
         return self._within.setdefault(step, CodeTask(self))
 
-    def cell_task(self) -> CodeTask:
-        """Return the task of a cell that is making a call. Call it on the kernel's loop."""
-        if self._cell is None:
-            self._cell = CellTasks(self.root, replays=bool(self.order.remaining or self.unmatched))
-            self.order.cell_loop = self._cell.loop
-        return self._cell.current()
+    def block_task(self) -> CodeTask:
+        """Return the task of a block that is making a call. Call it on the kernel's loop."""
+        if self._block_tasks is None:
+            self._block_tasks = BlockTasks(self.root, replays=bool(self.order.remaining or self.unmatched))
+            self.order.block_loop = self._block_tasks.loop
+        return self._block_tasks.current()
 
     def task_ended(self, task: asyncio.Task[Any], parent: CodeTask) -> None:
-        if self._cell is None:  # `AbandonedCalls.task_ended` says why a cell is left out
+        if self._block_tasks is None:  # `AbandonedCalls.task_ended` says why a block is left out
             self.abandoned.task_ended(task, parent)
 
     def warn(self, message: str) -> None:
@@ -171,7 +171,7 @@ class CodeExecution:
         A cancellation is ignored while `is_shielded` returns True.
         """
         # Sequential code takes this path, which costs no iteration of the event loop.
-        if self.alone and (self._cell is None or self._cell.all_known or not self.order.has_earlier(seq)):
+        if self.alone and (self._block_tasks is None or self._block_tasks.all_known or not self.order.has_earlier(seq)):
             self.order.release(seq)
         else:
             released = self.order.wait_for(seq, is_shielded)
@@ -189,7 +189,7 @@ class CodeExecution:
     @property
     def can_catch_up(self) -> bool:
         """True if code other than the caller can still run and match a call."""
-        hidden = self._cell is not None and not self._cell.all_known
+        hidden = self._block_tasks is not None and not self._block_tasks.all_known
         return len(self.tasks) > 1 or self.timers.replaying or hidden
 
     def set_timer(
@@ -239,22 +239,22 @@ def execution_behind(call: StepLike) -> CodeExecution:
 def calling_code() -> list[tuple[CodeExecution, CodeTask | None]]:
     """Return the executions, each with its task, whose code or step is calling. Call it in any thread.
 
-    A cell cannot tell which of its tasks has started a thread, so its task is None.
+    A block cannot tell which of its tasks has started a thread, so its task is None.
     """
     tasks = active_task.get(), *(step.caller for step in StepScope.enclosing())
-    cells = [(cast("CodeExecution", block), None) for block in enclosing_blocks() if not block.left]
-    return [*cells, *((execution_of(task), task) for task in tasks if task)]
+    blocks = [(cast("CodeExecution", block), None) for block in enclosing_blocks() if not block.left]
+    return [*blocks, *((execution_of(task), task) for task in tasks if task)]
 
 
 def is_replayed_code() -> bool:
-    """Return whether the caller is the own code of a workflow or a cell's block, which every replay executes again."""
+    """Return whether the caller is the own code of a workflow or a block, which every replay executes again."""
     loop = running_loop()
     if StepScope.enclosing():
         return False
     for code, task in calling_code():
         if task is not None:
             return True
-        if loop in (None, code.order.cell_loop) and not CallScope.enclosing():
+        if loop in (None, code.order.block_loop) and not CallScope.enclosing():
             return True
     return False
 
@@ -285,7 +285,7 @@ class MatchedSteps:
             ``for client in clients: await run.step("send", client.send)`` is rejected if the calls look the same.
         finished: the unsafe steps whose outcomes the code has received, with the `logical_time` of that. In a retry
             loop, an equal call is another try only once the code has seen the previous one fail.
-        awaited: the steps and questions that the code is waiting for, oldest first. A cell's step records the first:
+        awaited: the steps and questions that the code is waiting for, oldest first. A block's step records the first:
             after ``asyncio.wait([quote], timeout=1)``, it may have been chosen because `quote` was late.
         runs: the step that records the start of each other run, by the id of that run. If the wait for
             ``book.start(child)`` times out, that step counts as abandoned.

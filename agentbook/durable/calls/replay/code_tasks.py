@@ -1,10 +1,10 @@
 """The tasks of a run's code, and the event loop that tracks them.
 
-A `CodeTask` represents one asyncio task that a workflow, a cell, a handler or a tool has started. Its `path` is the
+A `CodeTask` represents one asyncio task that a workflow, a block, a handler or a tool has started. Its `path` is the
 same in every execution of deterministic code, so a record can say which task made a call.
 
-`UserLoop` reports every task, timer and callback of the code to its execution. A cell runs on its kernel's loop, which
-reports nothing: `CellTasks` learns of a task when that makes its first call.
+`UserLoop` reports every task, timer and callback of the code to its execution. A block runs on its kernel's loop, which
+reports nothing: `BlockTasks` learns of a task when that makes its first call.
 """
 
 from __future__ import annotations
@@ -92,8 +92,8 @@ class CodeTask:
             ``while not done: await asyncio.sleep(0)`` would keep every result from the other tasks.
         overdue: True if it was cancelled during an unsafe step, which ran to its end regardless. In
             ``async with asyncio.timeout(1): await pay(); await ship()`` the timeout then cancels `ship`.
-        unsafe_steps: the names of the unsafe steps of its latest call, which are abandoned if a cell stops waiting.
-        after_block: True if it uses a cell's run outside of its block, which has ended. There, a second
+        unsafe_steps: the names of the unsafe steps of its latest call, which are abandoned if a block stops waiting.
+        after_block: True if it uses a block's run after that block has ended. There, a second
             ``await run.step("charge", …)`` could be a rerun of the cell or a new charge, so it is rejected.
     """
 
@@ -229,7 +229,7 @@ def library(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutin
 
 @dataclass(slots=True, eq=False)
 class BlockScope(Scope):
-    """Encloses a `book.run` block, and marks it as a cell's code."""
+    """Encloses a `book.run` block, and marks its code as part of the run."""
 
     execution: TaskOwner
 
@@ -239,7 +239,7 @@ class BlockScope(Scope):
 
 
 def enclosing_blocks() -> list[TaskOwner]:
-    """Return the executions of the cells' blocks that the current task is in, or was started in."""
+    """Return the executions of the blocks that the current task is in, or was started in."""
     return [scope.execution for scope in BlockScope.enclosing()]
 
 
@@ -265,8 +265,8 @@ def is_sleep(callback: Callable[..., object]) -> bool:
     return getattr(callback, "__module__", None) == "asyncio.futures"
 
 
-class CellTasks:
-    """The tasks of a cell's block, on the kernel's loop. `all_known` is False while undiscovered tasks may exist."""
+class BlockTasks:
+    """The tasks of a block, on the kernel's loop. `all_known` is False while undiscovered tasks may exist."""
 
     def __init__(self, root: CodeTask, *, replays: bool) -> None:
         self.loop = asyncio.get_running_loop()

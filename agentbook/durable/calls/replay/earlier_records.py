@@ -77,7 +77,7 @@ class OwnRecords:
 
 
 class EarlierTries:
-    """What a rerun of a cell, or a new try of a workflow, needs to know about the tries before it (`reruns.py`).
+    """What a rerun of a block, or a new try of a workflow, needs to know about the tries before it (`reruns.py`).
 
     Each answer takes a pass over all steps, and a loop would ask once per step, so the first answer is kept.
 

@@ -85,7 +85,7 @@ class ReplayCheck:
         if lost is not None or not execution.since:
             return lost
 
-        # A halt stops only one block of a cell's run, and the user may run another cell next.
+        # A halt stops only one block of a run, and the user may run another block next.
         unresolved = execution.unmatched.unresolved(fold)
         return None if unresolved is None else LostResult(unresolved, may_arrive=execution.can_catch_up)
 

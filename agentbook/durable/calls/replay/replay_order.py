@@ -46,10 +46,10 @@ class ReplayOrder:
     Attributes:
         callbacks: how many callbacks the code has scheduled; `UserLoop` counts them. While the number grows, the
             code is still reacting to the last result, such as by passing it through a queue to another task.
-        cell_loop: the kernel's loop, if the code is a cell. Its tasks run there, in another thread than this object.
+        block_loop: the kernel's loop, if the code is a block. Its tasks run there, in another thread than this object.
         held_calls: how many calls are in `hold`. Meanwhile the replay is not stalled, although it makes no progress.
-        first_released: the sequence of the earliest record that was released; None before the first. A cell replays
-            only a part of its run, and does not wait for the steps that other cells made before that record.
+        first_released: the sequence of the earliest record that was released; None before the first. A block replays
+            only a part of its run, and does not wait for the steps that other blocks made before that record.
     """
 
     __slots__ = (
@@ -60,8 +60,8 @@ class ReplayOrder:
         "_unmatched_before",
         "_unreleased",
         "_waiting",
+        "block_loop",
         "callbacks",
-        "cell_loop",
         "first_released",
         "held_calls",
     )
@@ -73,7 +73,7 @@ class ReplayOrder:
         """
         self.callbacks = 0
         self.held_calls = 0
-        self.cell_loop: asyncio.AbstractEventLoop | None = None
+        self.block_loop: asyncio.AbstractEventLoop | None = None
         self.first_released: int | None = None
         self._recorded = sorted(recorded)  # a heap, from which `has_earlier` drops the released results
         self._unmatched_before = unmatched_before
@@ -126,7 +126,7 @@ class ReplayOrder:
         await self._let_code_run()
 
     async def hold(self, seconds: float) -> None:
-        """Hold a cell's call that timed out in the recorded run, so that the cell's timeout can cancel it again."""
+        """Hold a block's call that timed out in the recorded run, so that the block's timeout can cancel it again."""
         self.held_calls += 1
         try:
             await asyncio.sleep(seconds)
@@ -173,9 +173,9 @@ class ReplayOrder:
 
     async def _let_code_run(self) -> None:
         await yield_to_loop(_IDLE_TICKS)
-        if self.cell_loop is not None:
-            # The kernel's loop does not report its callbacks, so a cell gets a fixed number of iterations.
-            await _ticks_of(self.cell_loop)
+        if self.block_loop is not None:
+            # The kernel's loop does not report its callbacks, so a block gets a fixed number of iterations.
+            await _ticks_of(self.block_loop)
             await yield_to_loop(_IDLE_TICKS)
 
 

@@ -18,7 +18,7 @@ import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, mcp_tools
 from agentbook.agents.mcp.connecting import value_of
 from agentbook.base.errors import ConfigError
-from agentbook.book.recordings.exchanges import recorded_in
+from agentbook.recordings.exchanges import recorded_in
 
 COMMAND = [sys.executable, str(Path(__file__).parents[3] / "support/agents" / "mcp_server.py")]
 

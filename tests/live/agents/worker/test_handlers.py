@@ -13,7 +13,7 @@ from support.processes import wait_until
 import agentbook
 from agentbook import RetryPolicy, ToolCall, handler
 from agentbook.base.errors import ConfigError, RunFailed, RunHalted
-from agentbook.book.live.followers import LiveRun, LiveTimeline
+from agentbook.live_views.followers import LiveRun, LiveTimeline
 
 
 @pytest.mark.parametrize("journaled", [True, False])

@@ -13,7 +13,7 @@ from support.deadlines import DEADLINE
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
 from agentbook.base.errors import UsageError
-from agentbook.book.live.fork_actions import edit_or_fork
+from agentbook.live_views.fork_actions import edit_or_fork
 
 
 def sales():

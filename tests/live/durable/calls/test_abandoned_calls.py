@@ -10,7 +10,7 @@ from support.bank_programs import (
     Bank,
     charges,
     gathered,
-    in_cell,
+    in_block,
     invoice,
     left_running,
     outcome,
@@ -212,7 +212,7 @@ async def test_a_fallback_in_the_next_block_gets_the_result_of_the_late_step_wit
     async with book.run("cell") as run:
         with pytest.raises(TimeoutError):
             await under_timeout(lambda: run.step("card", bank.charge_after(outlast_timeout), "ada", once="pay:1"))
-    receipt = await in_cell(book, lambda run: run.step("invoice", lambda card: bank.charge(card), "ada", once="pay:1"))
+    receipt = await in_block(book, lambda run: run.step("invoice", lambda card: bank.charge(card), "ada", once="pay:1"))
     assert (receipt, bank.asked) == ("receipt for ada", ["ada"])
 
 

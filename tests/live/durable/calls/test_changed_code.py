@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 from support.bank_programs import (
     Bank,
-    in_cell,
+    in_block,
     outcome,
     reopened,
 )
@@ -37,18 +37,18 @@ async def test_a_cell_recognizes_a_renamed_step_by_its_function_and_arguments(bo
     def renamed(run):
         return run.step("charge", functools.partial(pay, "order"))
 
-    first = await in_cell(book, lambda run: run.step("pay", pay, "order"))
-    assert await in_cell(book, lambda run: run.step("ship", str.upper, "order")) == "ORDER"
+    first = await in_block(book, lambda run: run.step("pay", pay, "order"))
+    assert await in_block(book, lambda run: run.step("ship", str.upper, "order")) == "ORDER"
     assert isinstance(await outcome(book, renamed), StepMismatch)
     await asyncio.to_thread(book.get("cell").override, "renamed", "pay", "charge")
-    assert (await in_cell(book, renamed), bank.charged) == (first, ["order"])
+    assert (await in_block(book, renamed), bank.charged) == (first, ["order"])
 
 
 @pytest.mark.rule("one-effect-per-key")
 async def test_a_key_holds_when_a_cell_changes_the_name_and_the_function_of_its_step(book):
     bank = Bank()
-    first = await in_cell(book, lambda run: run.step("pay", bank.charge, "visa", once="pay:1"))
-    edited = await in_cell(
+    first = await in_block(book, lambda run: run.step("pay", bank.charge, "visa", once="pay:1"))
+    edited = await in_block(
         book, lambda run: run.step("bill", lambda card, takes=0.0: bank.charge(card, takes), card="visa", once="pay:1")
     )
     assert (edited, bank.charged) == (first, ["visa"])

@@ -5,7 +5,7 @@ import gc
 from contextlib import suppress
 
 import pytest
-from support.bank_programs import Bank, in_cell, invoice, outcome
+from support.bank_programs import Bank, in_block, invoice, outcome
 from support.processes import wait_until
 
 from agentbook import RetryPolicy, workflow
@@ -19,7 +19,7 @@ def execute(request, book):
         async def with_input(run, _):
             await program(run)
 
-        await (in_cell(book, program) if request.param == "cell" else book.start(workflow()(with_input)))
+        await (in_block(book, program) if request.param == "cell" else book.start(workflow()(with_input)))
 
     return execute
 

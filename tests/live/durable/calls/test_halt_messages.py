@@ -49,7 +49,7 @@ def in_workflow(book, program):
     return book.start(order, run_id=RUN).wait
 
 
-def in_cell(book, program):
+def in_block(book, program):
     async def cell():
         async with book.run(RUN) as run:
             await program(run)
@@ -100,10 +100,10 @@ def delegated(book, agent):
 
 
 def called_by_cell(book, agent):
-    return in_cell(book, lambda run: run.agent("pay", agent, "Pay."))
+    return in_block(book, lambda run: run.agent("pay", agent, "Pay."))
 
 
-@says("on_unknown='raise'", in_workflow, in_cell)
+@says("on_unknown='raise'", in_workflow, in_block)
 def unknown_step(host, book):
     charge = fails_once(TimeoutError("the bank did not answer"))
     return host(book, lambda run: run.step("charge", charge))
@@ -172,8 +172,8 @@ def renamed_step(book):
 
 @says("random values and the time")
 def changed_arguments(book):
-    in_cell(book, charges(Bank(), "visa"))()
-    return in_cell(book, charges(Bank(), "VISA"))
+    in_block(book, charges(Bank(), "visa"))()
+    return in_block(book, charges(Bank(), "VISA"))
 
 
 @says("ends without calling it")

@@ -14,7 +14,7 @@ from support.bank_programs import (
     charges,
     fallback,
     halted,
-    in_cell,
+    in_block,
     of,
     result_or_halt,
     run_twice,
@@ -48,8 +48,8 @@ async def retried(book, host, program, error):
     """Execute a program until it fails with the text `error`, and then once more."""
     if host == "cell":
         with pytest.raises(ValueError, match=error):
-            await in_cell(book, program)
-        await in_cell(book, program)
+            await in_block(book, program)
+        await in_block(book, program)
     else:
         run = book.start(workflow()(program))
         halted(run, error)
@@ -105,7 +105,7 @@ async def test_a_task_takes_the_options_of_a_step(book):
         await run.parallel(Task("card", bank.charge, "card", unknown_on=ValueError))
 
     with pytest.raises(ResumeHalt, match="may or may not have happened"):
-        await in_cell(book, pay)
+        await in_block(book, pay)
 
 
 def test_a_mismatch_shows_the_recorded_result_beside_the_refused_call(book):
@@ -245,10 +245,10 @@ async def test_a_cell_starts_no_other_run_after_a_step_that_may_have_paid(book, 
             await fallback(way, book, bank)(run)
 
     with suppress(ResumeHalt):
-        await in_cell(book, checkout)
+        await in_block(book, checkout)
     assert bank.charged == ["card"]
     book.get("cell").resolve("card", value=None)
-    await in_cell(book, checkout)
+    await in_block(book, checkout)
     assert bank.charged == ["card"]
 
 
@@ -473,9 +473,9 @@ async def test_a_second_block_does_not_retry_a_step_while_the_first_may_fall_bac
                 await second_is_over.wait()
             await run.step("wallet", bank.charge, "wallet")
 
-    first = asyncio.create_task(in_cell(book, checkout))
+    first = asyncio.create_task(in_block(book, checkout))
     await declined.wait()
-    await in_cell(book, checkout)
+    await in_block(book, checkout)
     second_is_over.set()
     await first
     assert bank.charged == ["wallet"]
@@ -487,7 +487,7 @@ async def test_a_fallback_is_refused_after_its_block_has_ended(book):
     with suppress(ValueError):
         async with book.run("cell") as ended:
             await ended.step("card", bank.charge, "card")
-    await in_cell(book, charges(bank, "card", name="card"))
+    await in_block(book, charges(bank, "card", name="card"))
     with suppress(AgentbookError):
         await ended.step("wallet", bank.charge, "wallet")
     assert bank.charged == ["card"]
@@ -798,22 +798,22 @@ def test_added_is_used_up_by_the_first_execution_that_starts_such_a_call(new_boo
 @pytest.mark.parametrize("before", [[], ["ben"]])
 async def test_added_lapses_for_a_step_that_a_cell_has_matched_after_an_added_call(book, before):
     bank = Bank()
-    await in_cell(book, charges(bank, "ada"))
+    await in_block(book, charges(bank, "ada"))
     await asyncio.to_thread(book.get("cell").override, "added", "charge")
-    await in_cell(book, charges(bank, *before))
-    await in_cell(book, charges(bank, "ben", "ada"))
+    await in_block(book, charges(bank, *before))
+    await in_block(book, charges(bank, "ben", "ada"))
     with pytest.raises(StepMismatch):
-        await in_cell(book, charges(bank, "ben", "Ada"))
+        await in_block(book, charges(bank, "ben", "Ada"))
     assert bank.charged == ["ada", "ben"]
 
 
 async def test_added_holds_for_a_later_cell_when_all_cells_are_run_again(book):
     bank, cells = Bank(), [["ada"], ["ben", "cleo"], ["dan"]]
-    await in_cell(book, charges(bank, "ada"))
+    await in_block(book, charges(bank, "ada"))
     for count in (2, 3):
         await asyncio.to_thread(book.get("cell").override, "added", "charge")
         for cards in cells[:count]:
-            await in_cell(book, charges(bank, *cards))
+            await in_block(book, charges(bank, *cards))
     assert bank.charged == ["ada", "ben", "cleo", "dan"]
 
 
@@ -824,7 +824,7 @@ async def test_a_cell_notices_another_edit_of_a_step_that_was_declared_renamed(b
 
     async def execute(name, *more):
         with suppress(StepMismatch):
-            await in_cell(book, lambda run: run.step(name, bank.charge, "card", *more))
+            await in_block(book, lambda run: run.step(name, bank.charge, "card", *more))
 
     await execute("pay")
     await asyncio.to_thread(book.get("cell").override, "renamed", "pay", declared[0])

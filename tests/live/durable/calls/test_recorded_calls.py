@@ -8,7 +8,7 @@ import pytest
 from support.bank_programs import (
     Bank,
     charges,
-    in_cell,
+    in_block,
     invoice,
     outcome,
 )
@@ -71,11 +71,11 @@ async def test_a_cell_does_not_fall_back_if_a_recorded_payment_cannot_be_returne
 
         return program
 
-    await in_cell(book, pays(str))
+    await in_block(book, pays(str))
     refusal = await outcome(book, pays(int))
     assert bank.charged == ["card"]
     assert isinstance(refusal.__cause__, JournalError)
-    await in_cell(book, charges(bank, "later", name="later"))
+    await in_block(book, charges(bank, "later", name="later"))
     assert bank.charged == ["card", "later"]
 
 
@@ -84,7 +84,7 @@ async def test_a_result_of_the_wrong_type_names_its_step(book):
         return "paid"
 
     with pytest.raises(JournalError, match="step 'card'"):
-        await in_cell(book, lambda run: run.step("card", charge))
+        await in_block(book, lambda run: run.step("card", charge))
 
 
 @pytest.mark.rule("recorded-work-is-not-repeated")

@@ -16,7 +16,7 @@ from support.bank_programs import (
     checkout,
     gathered,
     halted,
-    in_cell,
+    in_block,
     invoice,
     left_running,
     of,
@@ -96,13 +96,13 @@ def test_a_failed_call_is_not_waited_for(book):
 @pytest.mark.rule("changed-code-halts")
 async def test_one_added_override_releases_all_calls_of_a_name_but_only_against_earlier_records(book):
     bank = Bank()
-    await in_cell(book, charges(bank, "ada"))
+    await in_block(book, charges(bank, "ada"))
     with pytest.raises(StepMismatch, match="belong in replay='safe' steps"):
-        await in_cell(book, charges(bank, "ben", "cleo"))
+        await in_block(book, charges(bank, "ben", "cleo"))
     await asyncio.to_thread(book.get("cell").override, "added", "charge")
-    await in_cell(book, charges(bank, "ben", "cleo"))
+    await in_block(book, charges(bank, "ben", "cleo"))
     with pytest.raises(StepMismatch):
-        await in_cell(book, charges(bank, "Ben", "Cleo"))
+        await in_block(book, charges(bank, "Ben", "Cleo"))
     assert bank.charged == ["ada", "ben", "cleo"]
     markers = of(book.get("cell"), StepAttempt)
     assert [marker.unmatched for marker in markers] == [None, markers[0].seq, markers[0].seq]
@@ -111,7 +111,7 @@ async def test_one_added_override_releases_all_calls_of_a_name_but_only_against_
 @pytest.mark.rule("changed-code-halts")
 async def test_a_cell_that_catches_the_refusal_cannot_start_a_fallback(book):
     bank = Bank()
-    await in_cell(book, charges(bank, "ada"))
+    await in_block(book, charges(bank, "ada"))
     async with book.run("cell") as run:
         with pytest.raises(StepMismatch):
             await run.step("charge", bank.charge, "Ada")
@@ -140,8 +140,8 @@ async def test_a_name_is_not_reused_after_the_block_has_ended(book):
 @pytest.mark.parametrize(("replay", "is_refused"), [("safe", False), ("unsafe", True)])
 async def test_an_agent_in_a_cell_takes_a_changed_input_unless_it_has_unsafe_tools(book, replay, is_refused):
     agent = Agent("clerk", model=ScriptedModel(["Done."]), tools=[tool(name="act", replay=replay)(lambda: "ok")])
-    await in_cell(book, lambda run: run.agent("ask", agent, "one"))
-    (second,) = await asyncio.gather(in_cell(book, lambda run: run.agent("ask", agent, "two")), return_exceptions=True)
+    await in_block(book, lambda run: run.agent("ask", agent, "one"))
+    (second,) = await asyncio.gather(in_block(book, lambda run: run.agent("ask", agent, "two")), return_exceptions=True)
     assert isinstance(second, StepMismatch) == is_refused
 
 
@@ -330,19 +330,19 @@ def test_a_timeout_that_cancels_no_step_holds_no_call(book, form):
 @pytest.mark.parametrize("is_added", [False, True])
 @pytest.mark.usefixtures("repeated_timeouts")
 async def test_after_a_timeout_the_user_chooses_between_the_result_and_the_fallback(book, is_added):
-    in_workflow, in_block = Bank(), Bank()
-    run = book.start(workflow("checkout")(checkout(in_workflow, gathered)))
+    workflow_bank, block_bank = Bank(), Bank()
+    run = book.start(workflow("checkout")(checkout(workflow_bank, gathered)))
     await asyncio.to_thread(halted, run, "abandoned it")
     with pytest.raises(StepMismatch):
-        await in_cell(book, checkout(in_block, gathered))
+        await in_block(book, checkout(block_bank, gathered))
     if is_added:
         await asyncio.to_thread(run.override, "added", "invoice")
         await asyncio.to_thread(book.get("cell").override, "added", "invoice")
     else:
         await asyncio.to_thread(run.resume)
     await run
-    await in_cell(book, checkout(in_block, gathered))
-    assert in_workflow.charged == in_block.charged == ["card", *["invoice"] * is_added, "receipt"]
+    await in_block(book, checkout(block_bank, gathered))
+    assert workflow_bank.charged == block_bank.charged == ["card", *["invoice"] * is_added, "receipt"]
 
 
 @pytest.mark.rule("no-fallback-after-an-abandoned-call")
@@ -376,10 +376,10 @@ async def test_a_fallback_in_the_next_turn_or_reply_is_refused_too(book):
 @pytest.mark.rule("changed-code-halts")
 async def test_a_cell_does_not_retry_a_failed_step_past_a_later_call_of_another_cell(book):
     bank = Bank("card")
-    await asyncio.gather(in_cell(book, charges(bank, "card")), return_exceptions=True)
-    await in_cell(book, charges(bank, "invoice", name="invoice"))
+    await asyncio.gather(in_block(book, charges(bank, "card")), return_exceptions=True)
+    await in_block(book, charges(bank, "invoice", name="invoice"))
     with pytest.raises(StepMismatch, match="'invoice' is recorded"):
-        await in_cell(book, charges(bank, "card"))
+        await in_block(book, charges(bank, "card"))
     assert bank.charged == ["invoice"]
 
 
@@ -503,8 +503,8 @@ async def test_a_reordered_list_in_a_closure_is_not_matched_by_position(book):
 
         return program
 
-    await in_cell(book, pay_all("ada", "ben"))
-    receipts = await in_cell(book, pay_all("ben", "ada", "cleo"))
+    await in_block(book, pay_all("ada", "ben"))
+    receipts = await in_block(book, pay_all("ben", "ada", "cleo"))
     assert (receipts, bank.charged) == ([f"receipt for {n}" for n in ("ben", "ada", "cleo")], ["ada", "ben", "cleo"])
 
 
@@ -520,7 +520,7 @@ async def test_a_cell_is_warned_if_it_may_have_received_the_result_of_another_ob
     def caption(photo):
         return lambda run: run.step("caption", lambda photo: photo.shows, photo, replay="safe")
 
-    await in_cell(book, caption(Photo("blur")))
+    await in_block(book, caption(Photo("blur")))
     async with book.run("cell") as run:
         with pytest.warns(AgentbookWarning, match="cannot be compared"):
             await caption(Photo("cat"))(run)
@@ -578,9 +578,9 @@ async def test_a_cell_does_not_take_another_path_because_a_late_result_is_now_re
         quoted.set()
         await offer
 
-    await in_cell(impatient_book, program)
+    await in_block(impatient_book, program)
     with suppress(StepMismatch):
-        await in_cell(impatient_book, program)
+        await in_block(impatient_book, program)
     assert bank.charged == ["list price"]
 
 
@@ -605,7 +605,7 @@ async def test_steps_that_have_moved_to_another_position_are_not_repeated(book, 
     bank = Bank()
     if host == "cell":
         for cards in (before, after):
-            await in_cell(book, bills(bank, *cards))
+            await in_block(book, bills(bank, *cards))
     else:
         run = await asyncio.to_thread(run_twice, book, bills(bank, *before), bills(bank, *after))
         with suppress(RunHalted):
@@ -621,15 +621,15 @@ async def test_a_step_does_not_get_the_result_of_a_removed_neighbor(book):
         return [await run.step(f"read {at}", reading(page), replay="safe") for at, page in enumerate(pages)]
 
     pages = [{"text": text} for text in "abc"]
-    await in_cell(book, program)
+    await in_block(book, program)
     del pages[0]
-    assert await in_cell(book, program) == ["b", "c"]
+    assert await in_block(book, program) == ["b", "c"]
 
 
 async def test_steps_that_are_added_at_the_end_run(book):
     bank = Bank()
     for cards in ("ab", "abc"):
-        await in_cell(book, bills(bank, *cards))
+        await in_block(book, bills(bank, *cards))
     assert bank.charged == [*"abc"]
 
 

@@ -10,7 +10,7 @@ import zmq
 from aiohttp import WSMessageTypeError
 from support.bank_programs import (
     Bank,
-    in_cell,
+    in_block,
     invoice,
     outcome,
 )
@@ -53,7 +53,7 @@ async def test_a_cell_that_catches_a_halt_cannot_pay_another_way(book, happened)
     resolution = {"value": "paid"} if happened else {"did_not_happen": True}
     await asyncio.to_thread(book.get("cell").resolve, halt.subject, **resolution)
     if happened:
-        assert await in_cell(book, falls_back) == "paid"
+        assert await in_block(book, falls_back) == "paid"
     assert await outcome(book, invoice(bank)) == ["receipt for invoice"]
 
 
@@ -98,5 +98,5 @@ async def test_a_timeout_with_an_unusual_name_leaves_the_outcome_unknown(book, k
         raise kind
 
     with pytest.raises((kind, ResumeHalt)) as raised:
-        await in_cell(book, lambda run: run.step("card", charge))
+        await in_block(book, lambda run: run.step("card", charge))
     assert raised.type is ResumeHalt

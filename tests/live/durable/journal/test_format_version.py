@@ -9,12 +9,12 @@ from typer.testing import CliRunner
 import agentbook
 from agentbook import workflow
 from agentbook.base.errors import FormatVersion
-from agentbook.book.recordings import exchanges
 from agentbook.cli.app import app
 from agentbook.durable.runs import backups
 from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.client.streams import DEAD, JOURNAL, RUNS, ensure, exists, format_note, notes
 from agentbook.models.model import BlockCall
+from agentbook.recordings import exchanges
 
 pytestmark = [pytest.mark.anyio]
 

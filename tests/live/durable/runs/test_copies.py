@@ -22,8 +22,8 @@ from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
 from agentbook.base.clock import SettableClock
 from agentbook.base.errors import ConfigError, JournalTruncated, RunHalted, RunWaiting, ServerError, UsageError
 from agentbook.base.settings import Settings
+from agentbook.blocks.claims import acquire, first_snapshot_of_block
 from agentbook.book.runtime.definitions import first_snapshot
-from agentbook.cells.claims import acquire, first_of_cell
 from agentbook.cli.app import app
 from agentbook.durable.runs import backups, idempotent_start, storage
 from agentbook.durable.runs.dispatching import ensure
@@ -174,7 +174,7 @@ def test_unfinished_runs_of_a_copy_are_suspended_until_resumed(opened, caplog):
     book.core.service.call(
         acquire,
         book.core.connection,
-        first_of_cell("cell", book="gone", created=book.runs()[0].created),
+        first_snapshot_of_block("cell", book="gone", created=book.runs()[0].created),
     )
     old = id_of(book)
     book.close()  # its server runs on

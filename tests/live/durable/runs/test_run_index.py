@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 from support.engine_driver import a_run
 
-from agentbook.book.live.dashboard_runs import DashboardRuns, has_row
+from agentbook.book.reading.dashboard_runs import DashboardRuns, has_row
 from agentbook.durable.runs import run_index, storage
 from agentbook.durable.runs.filters import RunFilter, place_of
 from agentbook.durable.runs.run_index import RunIndex, unfinished_runs
