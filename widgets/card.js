@@ -334,6 +334,7 @@ export class Card {
     const ago =
       recorded && (Date.now() - Date.parse(recorded) < 60_000 ? "just now" : `${age(recorded, Date.now())} ago`);
     this.state.className = `ab-state ab-tone-${tone}`;
+    this.state.classList.toggle("ab-is-running", this.frame.is_running === true);
     this.state.setAttribute("aria-live", recorded ? "off" : "polite");
     const label = [ago ? `${first} ${ago}` : first, ...more].join(" · ");
     this.state.replaceChildren(`● ${label}`, since ? counting(since) : "");

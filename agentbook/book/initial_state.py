@@ -9,6 +9,7 @@ from functools import cached_property
 from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.agents import RemoteAgent, initial_values_of
 from agentbook.agents.authoring.tools import Tool
+from agentbook.base.edited_parts import EditedPart
 from agentbook.base.errors import ConfigError
 from agentbook.base.notices import first_few
 from agentbook.base.state import folders
@@ -95,8 +96,8 @@ class InitialState:
         await trust.mark_values(connection, self.values)
         return self.digest
 
-    async def edits_since(self, connection: Connection, run: RunSnapshot) -> list[str]:
-        """Return what differs from a run's initial state, as parts for `Try.changes`, such as ``variable df``."""
+    async def edits_since(self, connection: Connection, run: RunSnapshot) -> list[EditedPart]:
+        """Return the variables and files that differ from a run's initial state."""
         return [_part(name) for name in await self._other_names(connection, run)]
 
     async def warn_if_unused(self, connection: Connection, run: RunSnapshot) -> None:
@@ -135,9 +136,9 @@ def check_state(state: object) -> None:
         raise ConfigError(f"Invalid state={state!r:.80}: expected a dict of names and values.")
 
 
-def _part(name: str) -> str:
+def _part(name: str) -> EditedPart:
     if name == folders.LINKS:
-        return "variable references"
+        return EditedPart("variable", "references")
     if name.startswith(folders.FILE):
-        return f"file {name.removeprefix(folders.FILE)}"
-    return f"variable {name}"
+        return EditedPart("file", name.removeprefix(folders.FILE))
+    return EditedPart("variable", name)

@@ -13,8 +13,9 @@ from agentbook.base import codec
 from agentbook.base.state.folders import without_internal
 from agentbook.base.state.values import Changes, StoredValue
 from agentbook.base.usage import Usage, is_auxiliary, total_usage
-from agentbook.durable.journal.approval_requests import KEPT, verdict
+from agentbook.durable.journal.approval_requests import verdict
 from agentbook.durable.journal.block_steps import is_rejection
+from agentbook.durable.journal.call_sources import SourceKind, read_source, source_of_copy
 from agentbook.durable.journal.payloads import is_blob
 from agentbook.durable.journal.records import (
     Answer,
@@ -422,16 +423,20 @@ class Call:
         return verdict(answer.value) == "denied" and self.error is not None and self.error.type == "Denied"
 
     @property
+    def source_kind(self) -> SourceKind:
+        """The kind of its `source`, such as ``copied``, ``kept``, ``once`` or ``pretend``; ``executed`` without one."""
+        return read_source(self.source).kind
+
+    @property
     def is_copied(self) -> bool:
         """True if a fork or a try took the outcome from an earlier run. `source` then names that run's call."""
-        return self.source is not None and "#" in self.source and self.kept_source is None
+        return self.source_kind == "copied"
 
     @property
     def kept_source(self) -> str | None:
         """The call of an earlier try whose result the user has kept instead of approving this call, or None."""
-        if self.source is None or not self.source.startswith(KEPT):
-            return None
-        return self.source.removeprefix(KEPT)
+        source = read_source(self.source)
+        return source_of_copy(source.run, source.position) if source.kind == "kept" else None
 
     @property
     def input(self) -> JsonValue:

@@ -12,6 +12,7 @@ of that execution is its outcome, a partial output, or a step inside it. A proce
 from __future__ import annotations
 
 from agentbook.durable.journal.approval_requests import is_restart
+from agentbook.durable.journal.call_sources import read_source
 from agentbook.durable.journal.records import StepError
 from agentbook.history.calls import Call, Event, Execution
 from agentbook.history.processes import ProcessLog, why_not_executed
@@ -69,7 +70,7 @@ def _only_closes(event: Event, call: Call) -> bool:
 
 def _has_only_waited(execution: Execution, last: Event) -> bool:
     """Return whether a call has so far only waited for its effect key, or for the outcome of the call that has it."""
-    if (execution.source or "").startswith("once ") and not last.is_outcome:
+    if read_source(execution.source).kind == "once" and not last.is_outcome:
         return True
     record = last.record
     return isinstance(record, StepError) and record.outcome == "not_started" and record.raised is None

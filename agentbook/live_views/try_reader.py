@@ -10,6 +10,7 @@ from agentbook.base.ids import OPENING, try_id, try_number
 from agentbook.book.tries import OtherEffect, TryReuse, can_have_tries, reuse_of, tries_among
 from agentbook.durable.calls.rereads import Checked, WhyNotRun, why_kept
 from agentbook.durable.journal.approval_requests import argument_lines
+from agentbook.durable.journal.call_sources import read_source
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.calls import Call
@@ -201,7 +202,7 @@ class _Comparer:
 
     async def _source_call(self, source: str) -> tuple[str, Call] | None:
         """Return the call that a `Call.source` names, after the message that it was made for."""
-        run, _, position = source.partition("#")
+        _, run, position = read_source(source)
         for message, calls in (await self._exchanges(run)).items():
             for call in calls:
                 if call.position == position:
@@ -213,7 +214,7 @@ class _Comparer:
         found = await self._source_call(effect.source)
         message = None
         if found is not None:
-            message = counterpart(found[0], await self._exchanges(effect.source.partition("#")[0]), own)
+            message = counterpart(found[0], await self._exchanges(read_source(effect.source).run), own)
         # Otherwise a cell below, which has not run yet, may still match it.
         if message is None and (found is None or len(own) >= len(previous)):
             message = next(reversed(own))

@@ -198,14 +198,15 @@ class _AssistantContent(_Message):
 
     @model_serializer(mode="wrap")
     def _without_nulls(self, fields: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        stored = cast("dict[str, Any]", fields(self))
-        for name in _OPTIONAL:
-            if stored.get(name, ...) is None:
-                del stored[name]
-        return stored
+        return _without_optional_nulls(fields(self))
 
 
-_OPTIONAL = ("provider", "finish", "reasoning", "reasoning_ms")  # omitted from the journal when they are None
+def _without_optional_nulls(stored: dict[str, Any]) -> dict[str, Any]:
+    """Omit the fields that most messages lack from the journal."""
+    for name in ("provider", "finish", "reasoning", "reasoning_ms", "retry"):
+        if stored.get(name, ...) is None:
+            del stored[name]
+    return stored
 
 
 class UserMessage(_Message):
@@ -215,11 +216,17 @@ class UserMessage(_Message):
         content: A string or any other value. Models receive it as plain JSON, except images and files.
         source: The origin: the run's input, a steer, a follow-up, a note from the agent loop, or the note that ends
             a stopped answer.
+        retry: For a note with which the agent loop asks again, what was wrong with the reply. Models do not receive it.
     """
 
     role: Literal["user"] = "user"
     content: object
     source: Literal["input", "steer", "follow_up", "note", "stop"] = "input"
+    retry: Literal["empty_reply", "invalid_answer"] | None = None
+
+    @model_serializer(mode="wrap")
+    def _without_nulls(self, fields: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        return _without_optional_nulls(fields(self))
 
 
 class AssistantMessage(_AssistantContent):

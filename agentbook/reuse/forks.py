@@ -32,7 +32,7 @@ from agentbook.durable.runs.snapshots import Fork, RunSnapshot
 from agentbook.history.calls import Call
 from agentbook.reuse import originals
 from agentbook.reuse.copying import DIVERGED, WAITS, Copier
-from agentbook.reuse.originals import EDITED, Original, journal_of
+from agentbook.reuse.originals import Original, journal_of
 from agentbook.reuse.try_ledger import Progress
 
 log = logging.getLogger(__name__)
@@ -170,7 +170,7 @@ def ending_note(run: str, fork: Fork, calls: Iterable[Call]) -> str | None:
         has_value = fork.change != codec.digest([])
         for call in calls:
             needs_value = has_value and call.kind != "input"
-            if call.source == EDITED or (fork.place == originals.place_of_call(call) and not needs_value):
+            if call.source_kind == "edited" or (fork.place == originals.place_of_call(call) and not needs_value):
                 return None
         return f"Fork {run} ended without reaching call {fork.at} of run {fork.of}, so that call was not changed."
     made = [call for call in calls if call.kind in ("model", "tool", "step") and originals.is_answerable(call)]

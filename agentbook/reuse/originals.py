@@ -22,6 +22,7 @@ from agentbook.base.state.values import StoredValue
 from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal.approval_requests import changed_arguments, key_of_approval, subject_of_approval
 from agentbook.durable.journal.block_steps import SENT, quotes_in
+from agentbook.durable.journal.call_sources import source_of_copy
 from agentbook.durable.journal.records import (
     NOT_COPIED,
     REPORT_FIELDS,
@@ -47,12 +48,6 @@ from agentbook.models.model import as_reply
 from agentbook.reuse import retried_turns
 
 _SHORT_INPUT = 300
-
-EDITED = "edited"
-"""The `Call.source` of the call at a fork's point, if the user supplied its value."""
-
-PRETEND = "pretend"
-"""The `Call.source` of a call that returned a value from ``pretend=``."""
 
 Signature = tuple[CallKind, str, str]
 """The kind, name and digest that equal calls share. A call with an empty digest equals no other."""
@@ -228,7 +223,7 @@ def original_of(histories: Sequence[History], point: Call | None, value: list[Js
 
     start = -1 if point is None else usable.index(point)
     for call, copy in zip(usable[start + 1 :], frozen[start + 1 :], strict=True):
-        if call.source == PRETEND:
+        if call.source_kind == "pretend":
             copy.state = "open"  # it has not happened, so an equal call is new
 
     stops: dict[str, OriginalStop] = {}
@@ -294,7 +289,7 @@ def _as_point(call: OriginalCall, value: list[JsonValue]) -> OriginalCall:
     # A value that the user supplies keeps the call's changes to the run's state, but nothing else of its report.
     fields |= {name: getattr(CallReport, name) for name in REPORT_FIELDS if name != "changed"}
     if value:
-        fields.update(state="known", source=EDITED, value=value[0])
+        fields.update(state="known", source="edited", value=value[0])
     return call.model_copy(update=fields)
 
 
@@ -408,7 +403,7 @@ def frozen_call(call: Call, calls: Sequence[Call]) -> OriginalCall:
     first = call.events[0].record
     end = call.end
     _, signature = identity_of(call)
-    source = f"{root_of(call.run)}#{call.position}" if call.order else call.key
+    source = source_of_copy(root_of(call.run), call.position) if call.order else call.key
     ended = end.seq if end else 0
     frozen = OriginalCall(
         source=source,

@@ -188,8 +188,8 @@ def _marks(call: Call, event: Event) -> Iterator[Mark]:
     unfinished = event.activity.unfinished
     if unfinished is not None:
         yield Mark(words.unfinished(unfinished), "bad")
-    if call.source in words.SOURCES:
-        yield Mark(words.SOURCES[call.source])
+    if call.source_kind in words.SOURCES:
+        yield Mark(words.SOURCES[call.source_kind])
     if call.permission is not None:
         yield Mark("allowed for this run")
     if event.reuses:

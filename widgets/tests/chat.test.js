@@ -632,7 +632,7 @@ test("where no front end tells, a kernel's silence is said while its run is at w
 
 test("a run whose holder was not responding is not shown as running after the kernel is lost", () => {
   const { model, el, close } = open({
-    frame: { title: "payer", state: "running · kernel 7 is not responding", tone: "you" },
+    frame: { title: "payer", state: "running · kernel 7 is not responding", tone: "you", is_running: true },
   });
   model.others.get("comm_live_update")();
   const shown = el.querySelector(".ab-state").textContent;

@@ -12,7 +12,7 @@ from agentbook.agents.worker.event_loops import Loops
 from agentbook.agents.worker.holder_probes import HolderProbes
 from agentbook.agents.worker.restart_advice import how_to_restart
 from agentbook.agents.worker.task_message import Settlement, TaskMessage
-from agentbook.agents.worker.who_executes_a_run import ANY_MODULE, KnownCode, ask_owner, edits_in, find_successor
+from agentbook.agents.worker.who_executes_a_run import ANY_MODULE, KnownCode, ask_owner, find_successor
 from agentbook.base.notices import notify
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.journal.fenced_writer import HOST
@@ -147,7 +147,7 @@ class TaskRouter:
         run = current.snapshot
         made_by = provenance_of(task)
         changes = made_by.changes(run.made_by)
-        edits = edits_in(changes) if run.what == "agent" else ""
+        edits = made_by.changes(run.made_by, with_variables=False) if run.what == "agent" else ""
         is_served = self._known.serves_all(task)
         moves = is_edited or run.pin is None or (is_served and task.code != run.digest)
         if moves:

@@ -136,7 +136,7 @@ class KnownCode:
         """Return True if a new dispatch of the run would be executed with `task`, and report no change of its code."""
         if run.run in self._upcoming or self.successor(run) is not task:
             return False
-        return self.notebook is None or not edits_in(provenance_of(task).changes(run.made_by))
+        return self.notebook is None or not provenance_of(task).changes(run.made_by, with_variables=False)
 
     def release(self, run: str) -> None:
         self._upcoming.pop(run, None)
@@ -262,11 +262,6 @@ class KnownCode:
             current = await storage.load(connection, run)
             if current is not None and current.snapshot.ended:
                 self.release(run)
-
-
-def edits_in(changes: str) -> str:
-    """Return `Provenance.changes` without the variables. A tool may read state, which changes without any edit."""
-    return ", ".join(part for part in changes.split(", ") if not part.startswith("variable "))
 
 
 def _held(task: Runnable) -> object:

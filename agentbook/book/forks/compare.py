@@ -18,6 +18,7 @@ from agentbook.base.optional_libraries import require_pandas
 from agentbook.book.batches.comparison import BatchComparison, compare_batches, kind_of
 from agentbook.book.reading.export import LoadedRun
 from agentbook.book.run import Run, as_loaded
+from agentbook.durable.journal.call_sources import source_of_copy
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.status_words import is_stopped, word_of
 from agentbook.history.calls import Call, usage_of
@@ -459,7 +460,7 @@ def _pair(left: Call | None, right: Call | None, shared: set[_Arguments]) -> Pai
 
 def _origins(call: Call) -> set[str | None]:
     """Return references to a call and to the call that it was copied from, in the form of `Call.source`."""
-    own = f"{root_of(call.run)}#{call.position}"
+    own = source_of_copy(root_of(call.run), call.position)
     if call.is_copied:
         return {own, call.source}
     return {own}

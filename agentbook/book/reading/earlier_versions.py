@@ -17,6 +17,7 @@ from agentbook.base import codec
 from agentbook.base.errors import AgentbookError, OperationRejected
 from agentbook.base.ids import CELL_REQUEST, OPENING, run_of
 from agentbook.durable.journal.approval_requests import approval_id, by_name, kept_source, key_of_approval
+from agentbook.durable.journal.call_sources import read_source, source_of_copy
 from agentbook.durable.journal.reader import RecentReads
 from agentbook.durable.journal.records import Question
 from agentbook.durable.runs import inputs, storage
@@ -105,14 +106,14 @@ async def _earlier_call(connection: Connection, run: RunSnapshot, question: str)
     by_maker: dict[str, list[CallOfEarlierTry]] = {}
     for effect in (*inherited, *progress.unmatched()):
         if effect.source in asked.may_replace and effect.source not in taken:
-            by_maker.setdefault(effect.source.partition("#")[0], []).append(effect)
+            by_maker.setdefault(read_source(effect.source).run, []).append(effect)
 
     # The calls of one try are separate work, so an email that has failed is not answered by the one beside it.
     message = _message_of(approval, calls, run.as_try)
     best: list[_ComparedCall] = []
     for maker, effects in by_maker.items():
         made = await _calls_of(connection, maker)
-        by_source = {f"{maker}#{call.position}": call for call in made}
+        by_source = {source_of_copy(maker, call.position): call for call in made}
         candidates: list[_ComparedCall] = []
         for effect in effects:
             call = by_source.get(effect.source)

@@ -24,6 +24,7 @@ from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.gate import Use
 from agentbook.durable.calls.holds import Hold, KeyHalt
 from agentbook.durable.journal import effect_ledger
+from agentbook.durable.journal.call_sources import source_of_duplicate
 from agentbook.durable.journal.effect_ledger import FREE, UNDECIDED, KeyEntry, KeyState
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.records import BusyKey, timestamp
@@ -258,7 +259,7 @@ def _other_owner(effect: Effect, state: KeyState) -> str | None:
 
 
 def _duplicate(effect: Effect, state: KeyState, *, value: object = None, error: Exception | None = None) -> Duplicate:
-    use = Use(value, error, source=f"once {state.entry.run}")
+    use = Use(value, error, source=source_of_duplicate(state.entry.run))
     generation = state.entry.generation
     once: dict[str, object] = {"key": effect.key, "token": state.token, "generation": generation, "entry": state.seq}
     owner = _other_owner(effect, state)

@@ -34,12 +34,6 @@ APPROVAL_SCHEMA: JsonValue = {"type": "boolean"}
 BY_RULE = "the tool's rule"
 """The approver recorded when a tool's approval rule allowed the call without asking the user."""
 
-SUPPLIED = "supplied"
-"""The `Call.source` of a call that did not run, because the user supplied its result instead of an approval."""
-
-KEPT = "kept "
-"""Precedes the earlier call in the `Call.source` of a call for which the user has kept that call's result."""
-
 FOR_RUN: JsonValue = {"for_run": True}
 """The answer that approves a call, and permits its tool for the rest of the run."""
 

@@ -36,6 +36,7 @@ from agentbook.durable.calls.positional.approvals import Admitted, Settled
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall, prepare_by_input
 from agentbook.durable.journal import approval_requests, replay_by_position
+from agentbook.durable.journal.call_sources import read_source
 from agentbook.durable.journal.error_outcomes import names_interruption
 from agentbook.durable.journal.fold import PastCall
 from agentbook.durable.journal.model_requests import RequestPart, digest_of, parts_of
@@ -577,8 +578,7 @@ def _with_values(state: JsonValue, convert: Callable[[JsonValue], JsonValue]) ->
 
 def _is_duplicate(call: PastCall) -> bool:
     """Return True if a call gets the outcome of another call with the same effect key."""
-    source = call.intent.source if call.intent else None
-    return source is not None and source.startswith("once ")
+    return call.intent is not None and read_source(call.intent.source).kind == "once"
 
 
 def _prepared(call: _Call) -> PreparedCall:

@@ -21,6 +21,7 @@ from html import escape
 from itertools import starmap
 from typing import Literal, NamedTuple, cast, get_args
 
+from agentbook.base.edited_parts import TryReason
 from agentbook.base.notices import redacted
 from agentbook.views import markdown, tables, words
 from agentbook.views.batch.answer_columns import WHOLE, AnswerColumns, Fields, Path, columns_for, flattened
@@ -58,6 +59,7 @@ class _Verdict(NamedTuple):
 
 
 _PASSED = _Verdict(3, "passed", "✓", "ok")
+_NOT_JUDGED = _Verdict(3, "not judged", "○", "quiet")
 _FINISHED = _Verdict(3, words.FINISHED, "✓", "ok")
 
 _Change = Literal["worse", "better", "changed", "unfinished", "new", "unchanged"]
@@ -181,7 +183,7 @@ class BatchCard:
         batch = self._batch
         lead = f"This is an earlier try. The newest is try {self._tries}." if batch.number < self._tries else ""
         rows = [row for row in batch.rows if row.number == batch.number]
-        reasons = list(dict.fromkeys(reason for row in rows if row.as_try for reason in row.as_try.changes))
+        reasons: list[TryReason] = [reason for row in rows if row.as_try for reason in row.as_try.changes]
         if not reasons:
             return lead
         ran = "Ran again" if any(row.is_started and row.is_new for row in rows) else f"Try {batch.number} ran"
@@ -501,7 +503,7 @@ class BatchCard:
         return self._is_comparison or self._batch.number > 1
 
     def _word_of_change(self, now: _Verdict, before: _Verdict) -> str:
-        if now == before or "not judged" in (now.word, before.word):
+        if now == before or _NOT_JUDGED in (now, before):
             return now.word
         if self._is_evaluation and now.word in ("passed", "failed"):
             return "now passes" if now == _PASSED else "now fails"
@@ -679,7 +681,7 @@ def _verdict_of_case(row: BatchRow) -> _Verdict:
         return _PASSED
     if values:
         return _Verdict(3, "scored", "○", "quiet")
-    return _Verdict(3, "not judged", "○", "quiet")
+    return _NOT_JUDGED
 
 
 def _time_left(seconds: int) -> str:

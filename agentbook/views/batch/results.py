@@ -11,6 +11,7 @@ from typing import NamedTuple
 from pydantic_core import to_jsonable_python
 
 from agentbook.base import codec
+from agentbook.base.edited_parts import TryReason
 from agentbook.base.errors import ValueNotJournalable
 from agentbook.base.usage import NO_USAGE, Usage
 from agentbook.durable.runs.snapshots import Try
@@ -45,6 +46,7 @@ class BatchRow:
         tools: The number of calls of each tool or step. It is read only in a notebook, like `reused`.
         reused: The number of calls that came from earlier tries.
         saved: For a case, what its reused calls took when they were made.
+        held_tool: For a case, the tool whose call has ended it, because that needed an approval.
         case: The name of an evaluation's case, whose expected output is `expected`.
     """
 
@@ -59,9 +61,10 @@ class BatchRow:
     changed: str | None = None
     is_new: bool = True
     earlier: Sequence[str] = ()
-    outdated: Sequence[str] = ()
+    outdated: Sequence[TryReason] = ()
     is_started: bool = False
     tools: Mapping[str, int] = field(default_factory=dict[str, int])
+    held_tool: str | None = None
     case: str | None = None
     expected: object = None
     scores: Sequence[Score] = ()

@@ -14,6 +14,7 @@ from pydantic import JsonValue
 from pydantic_core import from_json, to_json
 
 from agentbook.base import codec
+from agentbook.durable.journal.call_sources import read_source
 from agentbook.durable.journal.error_locations import without_library_frames
 from agentbook.history.calls import Call, Event, Origin
 from agentbook.history.model_requests import Request
@@ -253,8 +254,8 @@ def _outcome(end: Event, limits: DisplayLimits) -> str:
         shown = values.render(end.value, limits)
     source = words.source(end.call)
     if end.call and end.call.is_exported and end.call.is_copied and end.call.origin == "from an earlier try":
-        run, _, position = visible(end.call.source or "", 600).partition("#")
-        source = f"reused from call {position} of the earlier run {run}"
+        original = read_source(end.call.source)
+        source = f"reused from call {visible(original.position, 300)} of the earlier run {visible(original.run, 300)}"
     if source:
         shown = note(f"Not run: {source}") + shown
     displayed = "".join(values.render(value, limits) for value in end.shown)

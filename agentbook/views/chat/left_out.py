@@ -11,7 +11,9 @@ from typing import Literal
 
 from pydantic import JsonValue
 
+from agentbook.base.edited_parts import EditedPart
 from agentbook.base.ids import CELL_REQUEST, OPENING
+from agentbook.durable.journal.call_sources import source_of_copy
 from agentbook.durable.journal.payloads import is_blob
 from agentbook.durable.journal.records import InputPlaced, StepRuling, Stopped
 from agentbook.durable.runs.snapshots import RunSnapshot
@@ -23,7 +25,7 @@ from agentbook.views.untrusted_text import sentence
 
 _QUOTED = 120  # characters of a message
 _MOST_NAMED = 3
-_IN_FIRST_REQUEST = {"message", "instructions", "model"}
+_IN_FIRST_REQUEST = {"message", EditedPart("setting", "instructions"), EditedPart("setting", "model")}
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +86,7 @@ def interventions_in(history: History) -> Iterator[Intervention]:
         if isinstance(record, Stopped):
             yield Intervention("stop", message, event.seq, frozenset())
         elif call is not None and event.is_reply:
-            replies.add(f"{call.run}#{call.position}")
+            replies.add(source_of_copy(call.run, call.position))
             if call.is_copied:
                 replies.add(str(call.source))
         elif call is not None and is_follow_up(call) and call.key.startswith(CELL_REQUEST):

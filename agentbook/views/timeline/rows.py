@@ -9,8 +9,9 @@ import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from agentbook.base.ids import root_of
+from agentbook.base.ids import root_of, try_number
 from agentbook.durable.journal.approval_requests import key_of_approval
+from agentbook.durable.journal.call_sources import read_source
 from agentbook.durable.journal.error_locations import place_in_user_code
 from agentbook.durable.journal.records import (
     TERMINAL,
@@ -78,9 +79,9 @@ def row_of(line: Line) -> Row:
     else:
         call = line.execution.as_call()
         row = call_row(call, line.failures)
-        source = words.source(call)
-        if call.is_copied and source.endswith(f"#{call.position}"):
-            row.notes.remove(Mark(source))  # the totals name the original, and the position is the same
+        is_from_original = call.is_copied and try_number(root_of(call.run)) == 1
+        if is_from_original and read_source(call.source).position == call.position:
+            row.notes.remove(Mark(words.source(call)))  # the totals name the original, and the position is the same
         if call.status == "open" and line.execution.is_latest:
             _show_progress(row, call, line)
     row.depth = line.depth
@@ -134,7 +135,9 @@ def _result(call: Call) -> str:
 def _notes(call: Call, *, is_folded: bool) -> Iterator[Mark]:
     """Yield the details that only a timeline shows, such as the error of each execution."""
     source = words.source(call)
-    is_worded = call.source in words.SOURCES or "from an earlier try" in call.origins.values()  # as a mark or a status
+    is_worded = (
+        call.source_kind in words.SOURCES or "from an earlier try" in call.origins.values()
+    )  # as a mark or a status
     if source and not is_worded:
         yield Mark(source)
     activity = call.events[-1].activity

@@ -31,6 +31,7 @@ from agentbook import (
     ToolCall,
     tool,
 )
+from agentbook.base.edited_parts import ChangedRead
 from agentbook.base.ids import CELL_REQUEST, OPENING
 from agentbook.base.wrappers import wrap_foreign
 from agentbook.book.checking import CheckResult, check
@@ -102,7 +103,7 @@ def test_changed_data_gives_a_new_answer_and_no_read_executes_twice(book, agent)
 
     assert second.wait(DEADLINE) == "3; 12"
     assert log == ["read stock", "read price", "request"]
-    assert book.core.snapshot_of(second.id).as_try.changes == ["result read"]
+    assert book.core.snapshot_of(second.id).as_try.changes == [ChangedRead("read")]
     assert [call.source for call in second.calls() if call.kind == "tool"] == [None, None]
     assert not second.check().violations
 
@@ -300,7 +301,7 @@ def test_a_check_executes_only_the_reads_of_its_own_exchange(book, agent):
         run.wait(DEADLINE)
     data["stock"] = "0"
 
-    assert verdict(book, run, clerk, f"{CELL_REQUEST}0").changes == ["result read"]
+    assert verdict(book, run, clerk, f"{CELL_REQUEST}0").changes == [ChangedRead("read")]
     assert log == ["read stock"]
     for message in (OPENING, f"{CELL_REQUEST}1"):
         assert verdict(book, run, clerk, message).checked.same == ("read",)
@@ -350,7 +351,7 @@ def test_cache_is_suggested_only_after_two_differences_in_a_row(book):
         run.wait(DEADLINE)
         reasons += book.core.snapshot_of(run.id).as_try.changes
 
-    assert reasons == ["result read", "varying read", "varying read", "result read"]
+    assert reasons == [ChangedRead("read", varies) for varies in (False, True, True, False)]
 
 
 class Price(BaseModel):
@@ -540,7 +541,7 @@ def test_a_check_executes_only_its_own_exchange(book, agent, queued, monkeypatch
         ExchangeCheck, "_new_turn", lambda self: turns.append(self.run.step.iteration) or new_turn(self)
     )
 
-    assert verdict(book, run, clerk, messages[-1]).changes == ["result read"]
+    assert verdict(book, run, clerk, messages[-1]).changes == [ChangedRead("read")]
     for message in reversed(messages[:-1]):
         assert verdict(book, run, clerk, message).checked.same == ("read",)
         assert log == ["read price"]

@@ -24,6 +24,7 @@ from agentbook import (
     tool,
     workflow,
 )
+from agentbook.base.edited_parts import EditedPart
 from agentbook.base.state.values import digest_of
 from agentbook.book.proofs.keys import create_key
 from agentbook.jetstream.client.shared_objects import SharedObjects
@@ -147,7 +148,7 @@ def test_other_initial_values_start_a_try_and_equal_ones_do_not(book, cache, run
     assert start("old").id == "ask"
     second = start("new")
     assert (second.id, second.wait()) == ("ask--try2", "noted; noted; new a b")
-    assert book.core.snapshot_of(second.id).as_try.changes == ["variable notes"]
+    assert book.core.snapshot_of(second.id).as_try.changes == [EditedPart("variable", "notes")]
     log.clear()
 
     undone = start("old")

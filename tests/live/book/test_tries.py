@@ -19,6 +19,7 @@ from support.processes import wait_until
 
 import agentbook
 from agentbook import ConfigError, OperationRejected, RunStopped, ToolCall, UsageError, tool, workflow
+from agentbook.base.edited_parts import EditedPart
 from agentbook.base.ids import CELL_REQUEST
 from agentbook.base.wrappers import wrap_foreign
 from agentbook.book import tries
@@ -70,7 +71,7 @@ def test_a_fixed_read_runs_again_and_only_the_request_after_it_is_paid_for(book,
     assert fixed.wait(DEADLINE) == "sent a; saw the fix"
     assert log == ["read", "request"]
     assert fixed.id == "ask--try2"
-    assert snapshot(fixed).as_try.changes == ["tool read"]
+    assert snapshot(fixed).as_try.changes == [EditedPart("tool", "read")]
     assert fixed.calls().find("mail").source == "ask#1.1"
     assert book.start(agent("mail a", "read", read=edited_read), "go", cell="ask").id == fixed.id
     assert not fixed.check().violations
@@ -351,7 +352,7 @@ def test_an_edited_follow_up_keeps_the_answers_before_it(book, agent):
         == []
     )
     assert core.service.call(tries.why_outdated, core, snapshot(second), code, tries.TryMessage("a")) == [
-        "instructions"
+        EditedPart("setting", "instructions")
     ]
 
 

@@ -8,6 +8,7 @@ from types import ModuleType
 
 import pytest
 
+from agentbook.base.edited_parts import EditedPart
 from agentbook.durable.calls.provenance import edits_between, provenance_of
 from agentbook.reuse.call_code import TurnCode
 
@@ -168,7 +169,7 @@ def test_each_edit_is_named_and_only_one_of_the_model_outdates_its_replies(run_a
     for old, new, parts in EDITS[name]:
         assert NOTEBOOK.count(old) == 1, old
         edited = getattr(run_all(NOTEBOOK.replace(old, new)), name)
-        assert ", ".join(provenance_of(edited).edits(before)) == parts, old
+        assert ", ".join(map(str, provenance_of(edited).edits(before))) == parts, old
         assert bool(code_of(edited).of_model().edits(model)) == (parts == "model"), old
 
 
@@ -206,7 +207,9 @@ def test_an_edit_of_the_last_of_many_tools_is_seen(run_all):
         source += f"@tool(read_only=True)\ndef tool{number}(): return helper{number}()\n"
     source += "agent = Agent('a', model='openai:gpt-5', tools=[globals()[f'tool{n}'] for n in range(40)])"
     before = provenance_of(run_all(source).agent).stored
-    assert provenance_of(run_all(source.replace("result 39", "other")).agent).edits(before) == ["tool tool39"]
+    assert provenance_of(run_all(source.replace("result 39", "other")).agent).edits(before) == [
+        EditedPart("tool", "tool39")
+    ]
 
 
 PRIVATE_NAMES = """
@@ -245,4 +248,4 @@ def test_the_cell_id_in_a_private_name_of_marimo_is_no_edit(monkeypatch):
     moved = agent_in("MJUe", PRIVATE_NAMES + "_log.append(5)")
     assert provenance_of(moved).edits(before) == []
     edited = agent_in("vblA", PRIVATE_NAMES.replace("[], 2", "[], 3"))
-    assert provenance_of(edited).edits(before) == ["variable _RATE"]
+    assert provenance_of(edited).edits(before) == [EditedPart("variable", "_RATE")]
