@@ -94,7 +94,27 @@ def splits_or_merges_a_named_run(user: User, action: str, cell: Cell) -> bool:
     return action in ("split", "merge") and any("--run" in each.source for each in _touched(user, action, cell))
 
 
-LIMITS = (splits_or_merges_and_rewords_before_a_save, runs_a_renumbered_follow_up_alone, splits_or_merges_a_named_run)
+def renumbers_a_reworded_and_moved_follow_up(user: User, action: str, cell: Cell) -> bool:
+    """A follow-up with another text, another `%%turn` above it and another id is a new message."""
+    return len(user.follow_up_changes | _changes_of_follow_up(user, action, cell)) == 3
+
+
+def _changes_of_follow_up(user: User, action: str, cell: Cell) -> set[str]:
+    if action == "nbstripout":
+        return {"id"}
+    if action == "edit" and cell.is_follow_up:
+        return {"text"}
+    if action == "move" and any(each.is_follow_up for each in user.cells()[cell.position : cell.position + 3]):
+        return {"place"}
+    return set()
+
+
+LIMITS = (
+    splits_or_merges_and_rewords_before_a_save,
+    runs_a_renumbered_follow_up_alone,
+    splits_or_merges_a_named_run,
+    renumbers_a_reworded_and_moved_follow_up,
+)
 """All that the user avoids. Add a limit only if docs/reference/cells.md states it."""
 
 
@@ -104,6 +124,7 @@ class User:
     Attributes:
         unsaved: The actions since the last save, each with an effect that its cell asks for.
         answered_follow_up: The id under which the follow-up has last run, if it has.
+        follow_up_changes: Which of the follow-up's text, place and id the user has changed.
     """
 
     def __init__(self, page: Page, lab: Lab, seed: int, cells: list[str] | None = None) -> None:
@@ -114,6 +135,7 @@ class User:
         self.history: list[str] = []
         self.unsaved: set[tuple[str, str]] = set()
         self.answered_follow_up: str | None = None
+        self.follow_up_changes: set[str] = set()
         self.has_sent_follow_up_by_hand = False
         self.has_new_kernel = True
         self._started = time.monotonic()
@@ -139,6 +161,7 @@ class User:
         has_cell = action in ("run", "edit", "split", "merge", "move")
         self._note(f"{action} {cell}" if has_cell else action)
         self.unsaved.update((action, work) for work in cell.work)
+        self.follow_up_changes |= _changes_of_follow_up(self, action, cell)
         getattr(self, action)(cell)
         self._check_effects()
 
