@@ -11,11 +11,11 @@ from support.planned_agents import edited_mail, edited_read, planned_agent
 from support.processes import wait_until
 
 from agentbook import load
+from agentbook.base.edited_parts import Why, read_reason
 from agentbook.base.ids import CELL_REQUEST, OPENING
 from agentbook.book import tries
 from agentbook.book.starting import Starter
 from agentbook.durable.calls.rereads import Checked
-from agentbook.durable.runs.snapshots import Why
 from agentbook.live_views.chat_actions import act
 from agentbook.live_views.fork_actions import compare_with_other
 from agentbook.live_views.presenters import RunViews
@@ -137,7 +137,7 @@ def test_a_try_quotes_the_typed_messages_that_it_has_not_repeated(book):
     ],
 )
 def test_several_reasons_make_one_sentence(reasons, because):
-    assert because in next(TryNote(2, 2, reasons=tuple(reasons)).lines())
+    assert because in next(TryNote(2, 2, reasons=tuple(map(read_reason, reasons))).lines())
 
 
 def test_every_reason_has_its_own_words():
