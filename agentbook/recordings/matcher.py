@@ -14,8 +14,9 @@ from pydantic_core import from_json, to_json
 from agentbook.base import codec
 from agentbook.base.differences import first_difference
 from agentbook.base.errors import NotRecorded
-from agentbook.base.ids import BOOK_PREFIX, root_of
+from agentbook.base.ids import AGENT_STEP, BOOK_PREFIX, root_of
 from agentbook.base.notices import AFTER_RESTART, RESTARTED
+from agentbook.durable.runs.snapshots import MAIN_STEP
 from agentbook.models import AssistantMessage, Message, ModelReply, ModelRequest, ToolMessage
 from agentbook.models.model import BlockCall, as_recorded, requesting_run
 from agentbook.models.plain_values import as_read
@@ -271,7 +272,9 @@ def _book_in(request: ModelRequest | Json, run: str) -> str:
 
 
 def _keys_of(run: str) -> re.Pattern[str]:
-    return re.compile(rf"(?:({BOOK_PREFIX})|(?<![\w~-])){re.escape(root_of(run))}(?=[.~])")
+    """Match a run's id where it starts a key or a sub-agent's id. The id may also be a word that ends a sentence."""
+    start = rf"(?:({BOOK_PREFIX})|(?<![\w~-]))"
+    return re.compile(rf"{start}{re.escape(root_of(run))}(?=[.~](?:{AGENT_STEP}|{MAIN_STEP})[.~])")
 
 
 def _similarity(exchange: Exchange, request: ModelRequest) -> tuple[int, bool, bool]:

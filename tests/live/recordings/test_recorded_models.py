@@ -90,6 +90,10 @@ def test_an_exported_run_holds_its_sub_agents(recording):
     assert {child.output() for child in run.below.values()} == {"Filed as 1.", "Filed as 2."}
 
 
+def test_the_id_of_a_run_is_no_key_where_it_ends_a_sentence(book, recording):
+    assert replayed(book, recording, run_id="brief").wait().startswith("Refunded")  # the instructions are "Be brief."
+
+
 @pytest.mark.rule("a-recording-answers-only-its-request")
 def test_a_changed_request_is_rejected_with_its_first_changed_field(book, recording):
     @tool(replay="safe", name="search")
