@@ -313,7 +313,7 @@ class History:
 
     def is_quoted_by_halt(self, call: Call) -> bool:
         """Return True for the note that a reply has made an adapter's loop fail, if that error has ended the claim."""
-        note = call.events[0]
+        note = call.executions[0].call.events[0]  # a resume closes the note, which is its second execution
         if not (discards_reply(note.record) and note.error):
             return False
         ending = self.claims.endings.get(note.claim)

@@ -30,6 +30,7 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.base.halt_messages import DETAIL, EXPIRED_DEADLINE, WithoutMessages, how_to_drop_messages
+from agentbook.base.optional_libraries import loaded_class
 from agentbook.base.provider_errors import is_outage, is_permanent, is_refusal
 from agentbook.durable.calls.approval_decision import DroppedCall
 from agentbook.durable.calls.holds import halt_for_other_run
@@ -161,6 +162,10 @@ async def _how_to_fix(turn: Turn, error: BaseException, info: ErrorInfo) -> str:
         return _FIRST_MESSAGE_REFUSED
     if all(map(is_outage, errors_in(error))):
         return "Wait until the provider accepts requests again. Completed calls are not repeated."
+    if isinstance(error, loaded_class("pydantic_ai.exceptions", "ModelConnectionError")):
+        return "Check that the model's server is running, and its address. Completed calls are not repeated."
+    if isinstance(error, loaded_class("pydantic_ai.exceptions", "OutputRetriesExceeded")):
+        return "The model gave no valid answer. A resume asks it again. You can first change it, or raise `retries`."
     # An agent keeps the functions that it was created with, so rerunning the fixed cell alone has no effect.
     is_agent_in_cell = turn.task.snapshot.what == "agent" and is_raised_in_cell(info)
     again = " (also rerun the cell that creates the agent)" if is_agent_in_cell else ""

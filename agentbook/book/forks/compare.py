@@ -18,6 +18,7 @@ from agentbook.base.optional_libraries import require_pandas
 from agentbook.book.batches.comparison import BatchComparison, compare_batches, kind_of
 from agentbook.book.reading.export import LoadedRun
 from agentbook.book.run import Run, as_loaded
+from agentbook.durable.journal.block_steps import discards_reply
 from agentbook.durable.journal.call_sources import source_of_copy
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.status_words import is_stopped, word_of
@@ -213,7 +214,7 @@ def compare_named(runs: Mapping[str, Run], messages: Mapping[str, str] | None = 
 def _read_run(handle: Comparable, message: str | None = None) -> _ComparedRun:
     run = as_loaded(handle)
     snapshot = run.snapshot.shown
-    calls = [call for call in run.calls() if not _repeats_answer(call)]
+    calls = [call for call in run.calls() if not (_repeats_answer(call) or discards_reply(call.events[0].record))]
     if snapshot.status == "completed" and not is_stopped(snapshot):
         output = run.output(plain=True)
         answer = output

@@ -7,6 +7,7 @@ from datetime import timedelta
 import openai
 import pydantic_ai
 import pytest
+from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.providers.openai import OpenAIProvider
 from support.library_loops import Setup, openai_loop
@@ -22,6 +23,7 @@ from agentbook import (
     RetryPolicy,
     ScriptedModel,
     ToolCall,
+    compare,
     sub_agent,
     tool,
     workflow,
@@ -198,3 +200,22 @@ def test_a_rejected_sub_agent_request_halts_the_tree_and_can_be_resumed(book, pr
     assert book.start(desk(CHAT), "go", run_id="r").wait() == "All done."
     assert paid == [5]
     assert provider.replies() == [0, 1, 1]
+
+
+def test_a_model_whose_server_is_not_running_halts_with_that_advice(book):
+    client = openai.AsyncOpenAI(base_url="http://127.0.0.1:1/v1", api_key=KEY, max_retries=0)
+    clerk = pydantic_ai.Agent(OpenAIChatModel("local", provider=OpenAIProvider(openai_client=client)), name="clerk")
+    with pytest.raises(RunHalted, match="Check that the model's server is running"):
+        book.start(clerk, "Hi.").wait()
+
+
+def test_a_reply_that_is_requested_again_after_invalid_answers_leaves_no_internal_row(book):
+    replies = iter(["Many.", "Several.", '{"response": 3}'])
+    model = FunctionModel(lambda *_: pydantic_ai.ModelResponse([pydantic_ai.TextPart(next(replies))]))
+    run = book.start(pydantic_ai.Agent(model, name="counter", output_type=pydantic_ai.PromptedOutput(int)), "How many?")
+    with pytest.raises(RunHalted, match="The model gave no valid answer"):
+        run.wait()
+    run.resume()
+    assert run.wait() == 3
+    views = [run.chat, run.timeline, run.graph().to_mermaid(), compare(run, run)]
+    assert [view for view in map(str, views) if "failed-2" in view] == []
