@@ -114,7 +114,7 @@ def how_to_resolve(run: str, subject: str, key: str, known: Known | None) -> str
         return f"Supply a result: {command}."
     if known == "not_executed":
         return f"If its work is done: {command}\n{otherwise}"
-    return f"Look up its key {key} at the service that it called.\nIf it happened: {command}\n{otherwise}"
+    return f"Ask the service that it called. Its idempotency key is {key}\nIf it happened: {command}\n{otherwise}"
 
 
 def how_to_raise_limit(run: str, name: str, limit: float, reached: float | None) -> str:

@@ -84,11 +84,12 @@ def test_a_wait_approves_a_call_whose_result_is_recorded(tmp_path):
     assert_passes_without_a_key(tmp_path, [FIRST_CELL, TOOLS, loop, APPROVALS, turn, durable, BLOCK])
 
 
-def test_a_saved_prompt_is_not_compared():
+def test_a_saved_prompt_or_notice_is_not_compared():
     saved = [
         {"output_type": "display_data", "data": {"text/plain": "", "text/html": " "}},
         {"output_type": "display_data", "data": {"text/plain": "agentbook: run a needs your input: May pay() run?"}},
         {"output_type": "stream", "text": "agentbook: Approve pay()? [y, n [REASON]] y\nPaid.\n"},
+        {"output_type": "stream", "text": "Run a is the first try of its cell. The newest one is …\n"},
     ]
     assert comparable("run.wait()", saved) == [{"output_type": "stream", "text": "Paid.\n"}]
 
