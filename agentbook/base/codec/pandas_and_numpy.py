@@ -147,6 +147,14 @@ def _texts_to_stored(array: Any, part: Part, suffix: str) -> Fields:
     return {"texts": [part(text, f"{suffix}[{n}]") for n, text in enumerate(cells)]}
 
 
+def _texts_from_stored(pd: Any, stored: Any, dtype: Any, read: Reader) -> Any:
+    if "utf8" in stored:
+        return dtype.__from_arrow__(columns.arrow_texts_from_stored(stored))
+    if "cells" in stored:
+        return pd.array(read(stored["cells"]), dtype=dtype)
+    return pd.array([dtype.na_value if text is None else read(text) for text in stored["texts"]], dtype=dtype)
+
+
 def _array_of(pd: Any, stored: Any, read: Reader) -> Any:
     kind = stored["kind"]
     if kind == "category":
@@ -163,13 +171,12 @@ def _array_of(pd: Any, stored: Any, read: Reader) -> Any:
     elif kind == "text":
         missing = pd.NA if stored["na"] == "NA" else float("nan")
         dtype = pd.StringDtype(stored["storage"])
-        if (dtype.na_value is pd.NA) != (missing is pd.NA):  # pandas 2.2 has no `na_value` parameter
-            dtype = pd.StringDtype(stored["storage"], na_value=missing)
-        if "utf8" in stored:
-            return dtype.__from_arrow__(columns.arrow_texts_from_stored(stored))
-        if "cells" in stored:
-            return pd.array(read(stored["cells"]), dtype=dtype)
-        return pd.array([missing if text is None else read(text) for text in stored["texts"]], dtype=dtype)
+        if (dtype.na_value is pd.NA) != (missing is pd.NA):
+            try:
+                dtype = pd.StringDtype(stored["storage"], na_value=missing)
+            except TypeError:  # pandas 2.2 lacks the default text dtype of pandas 3, and uses objects instead
+                return _texts_from_stored(pd, stored, dtype, read).to_numpy(dtype=object, na_value=missing)
+        return _texts_from_stored(pd, stored, dtype, read)
     elif kind == "arrow":
         return pd.arrays.ArrowExtensionArray(read(stored["values"]))
     elif kind in _MASKED:
