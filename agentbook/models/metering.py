@@ -19,7 +19,9 @@ from typing import Any
 from pydantic_ai.messages import ModelResponse
 from pydantic_ai.models import Model
 
+from agentbook.base.optional_libraries import loaded_class
 from agentbook.base.prices import usage_of_reply
+from agentbook.base.private_names import require_private_names
 from agentbook.models.chat_completions import failure_in
 
 _listening: ContextVar[Meter | None] = ContextVar("meter", default=None)
@@ -88,11 +90,19 @@ async def _keep_copy(reply: Any) -> None:
         meter.copy(reply)
 
 
+def inner_client(client: Any) -> Any:
+    """Return the object that has a client's key and connections. Google's client has no public accessor for it."""
+    if not isinstance(client, loaded_class("google.genai", "Client")):
+        return client
+    require_private_names("google-genai", client, "_api_client")
+    require_private_names("google-genai", client._api_client, "_http_options")
+    return client._api_client
+
+
 def _http_clients(model: Model) -> Iterator[Any]:
     for fallback in getattr(model, "models", ()):
         yield from _http_clients(fallback)
-    client = getattr(model.provider, "client", None)
-    client = getattr(client, "_api_client", client)  # Google's client has no public accessor
+    client = inner_client(getattr(model.provider, "client", None))
     for value in getattr(client, "__dict__", {}).values():
         if hasattr(value, "event_hooks") and hasattr(value, "aclose"):
             yield value

@@ -22,7 +22,8 @@ from weakref import WeakValueDictionary
 
 from agentbook.base import system
 from agentbook.base.notices import print_notice
-from agentbook.base.optional_libraries import ipython_shell
+from agentbook.base.optional_libraries import ipython_shell, loaded_class
+from agentbook.base.private_names import require_private_names
 
 _POLL_SECONDS = 0.05
 
@@ -97,6 +98,8 @@ class KernelCell:
         self._kernel = self.shell.kernel
         self._number = self.shell.execution_count
         self.request = self._kernel.get_parent("shell")
+        if isinstance(self._kernel, loaded_class("ipykernel.kernelbase", "Kernel")):
+            require_private_names("ipykernel", self._kernel, "_parent_ident")  # or no cell would count as interactive
         self._client = getattr(self._kernel, "_parent_ident", {}).get("shell")
         self._display_ids: list[str] = []
         self.has_asked = asyncio.Event()

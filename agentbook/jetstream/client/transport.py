@@ -24,6 +24,7 @@ from urllib.parse import urlparse
 from weakref import WeakKeyDictionary
 
 from agentbook.base import system
+from agentbook.base.private_names import require_private_names
 from agentbook.jetstream.client.messages import Message, Target, encode_headers
 from agentbook.jetstream.client.nats_py import DEFAULT_BUFFER_SIZE, Client, enable_websockets, errors, transport
 from agentbook.jetstream.client.pinning import check_pin, pinned_context
@@ -353,6 +354,7 @@ class DirectClient(Client):
     """A nats-py client with direct socket writes, and inline dispatch to `receivers` by subscription id."""
 
     def __init__(self) -> None:
+        require_private_names("nats-py", Client, "_connect_to_server", "_flush_pending", "_process_err", "_read_loop")
         super().__init__()
         self.receivers: dict[int, Receiver] = {}
         self.pinned: Target | None = None

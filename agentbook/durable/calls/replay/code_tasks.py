@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 from agentbook.base import system
+from agentbook.base.private_names import require_private_names
 from agentbook.durable.calls.executions import prolonging
 from agentbook.durable.calls.replay.replay_order import ReplayOrder
 from agentbook.durable.calls.scopes import Scope
@@ -295,6 +296,7 @@ if TYPE_CHECKING:
     _Loop = asyncio.SelectorEventLoop
 else:
     _Loop = getattr(asyncio, system.EVENT_LOOP)
+require_private_names("Python", _Loop, "_asyncgen_finalizer_hook")  # `UserLoop` overrides it
 
 
 class Code(Protocol):
