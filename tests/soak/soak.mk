@@ -22,6 +22,10 @@ $(LIBRARIES)/.installed $(CREWAI)/.installed $(FRONT_ENDS)/.installed: build/%/.
 	$(INSTALL) $(@D) --requirement $< --editable '.[notebook]'
 	@touch $@
 
+# Checks the private names of the libraries that only one of these environments has.
+PRIVATE_NAMES = AGENTBOOK_REQUIRE=$(1) build/$(1)/$(SCRIPTS)/python -m pytest -k 'of_a_soak and $(1)' -W ignore \
+  tests/unit/test_private_names.py
+
 # For tests that repeat their work many times. It is still below `NEVER` (tests/support/deadlines.py).
 LONG_LIMIT := PYTEST_TIMEOUT=3000
 SEEDED := $(if $(SEED),--seed $(SEED))
@@ -94,6 +98,8 @@ portable: setup ## Run the demo and the tests that depend on the platform: proce
 THEIR_WARNINGS := -W ignore::DeprecationWarning -W ignore::ResourceWarning
 # CrewAI's environment has the lowest version of pydantic, so it also tests the core.
 libraries: $(LIBRARIES)/.installed $(CREWAI)/.installed ## Run, steer, kill and edit the agents of other libraries, and execute their pages.
+	$(call PRIVATE_NAMES,libraries)
+	$(call PRIVATE_NAMES,crewai)
 	$(WITH_LIBRARIES) pytest -k 'not crewai' $(THEIR_WARNINGS) $(ARGS) \
 	  tests/soak/libraries tests/live/adapters/test_journaled_requests.py tests/live/adapters/test_replayed_streams.py
 	AGENTBOOK_EXHAUSTIVE=1 $(WITH_LIBRARIES) pytest -k 'librar or openai or anthropic or lang or sdk or adk or harness or 07_' \
@@ -126,6 +132,7 @@ $(TRAFFIC)/recordings: | $(INSTALLED)
 	mv $@.tmp $@
 
 front-ends: $(FRONT_ENDS)/.installed ## Run a refund agent in Notebook 7, Voilà, marimo, papermill and a terminal.
+	$(call PRIVATE_NAMES,front_ends)
 	$(FRONT_ENDS)/$(SCRIPTS)/python -m pytest --durations 10 $(ARGS) tests/soak/front_ends
 
 GO_SOURCES ?= /usr/share/gocode

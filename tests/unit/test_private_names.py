@@ -1,26 +1,41 @@
 """The private names of other libraries and of the standard library that the package uses, and why it needs each.
 
 A library may rename these in any release. The tests fail if the package uses a name that is not listed, or no longer
-uses a listed one. Names that also end with an underscore, such as `_repr_html_`, are documented hooks.
+uses a listed one, or if its library lacks one. Names that also end with an underscore, such as `_repr_html_`, are
+documented hooks.
 """
 
 from __future__ import annotations
 
 import ast
 import asyncio
+import contextvars
+import dataclasses
+import inspect
+import os
+import queue
 import re
+import runpy
+import threading
 from collections import Counter
+from collections.abc import Iterable
 from functools import cache
+from importlib import import_module
 from pathlib import Path
+from pkgutil import resolve_name
+from types import SimpleNamespace
+from typing import NamedTuple
 
 import pytest
 from support.deadlines import NEVER
 
 import agentbook
-from agentbook.durable.calls.replay.code_tasks import is_sleep
+from agentbook.durable.calls.replay.code_tasks import UserLoop, is_sleep
+from agentbook.jetstream.client.transport import DirectClient
 
 PACKAGE = Path(agentbook.__file__).parent
 TRANSPORT, LOADER = PACKAGE / "jetstream/client/transport.py", PACKAGE / "jetstream/client/nats_py.py"
+ADAPTER = str(PACKAGE / "adapters/pydantic_ai/__init__.py")
 
 NATS_PY = {
     "Client._server_info": "the server's full INFO; the public properties expose only a few fields",
@@ -101,10 +116,12 @@ STANDARD_LIBRARY = {
 
 PYDANTIC_AI = {
     "BaseDurabilityCapability._capability_declarations": "has the function that runs a sub-agent",
+    "BaseDurabilityCapability._handles_deferred_tool_calls": "overridden: says whether the user settles deferred calls",
     "BaseDurabilityCapability._invoke_capability_operation": "overridden: keeps a sub-agent out of a durable unit",
     "BaseDurabilityCapability._models_by_id": "no public method registers a model after construction",
     "BaseDurabilityCapability._prepare_workspace": "overridden: accepts the workspace that a sub-agent inherits",
     "pydantic_ai._utils": "has the only switch with which a cancelled run does not wait for a tool's thread",
+    "pydantic_ai._utils.abandon_threads_on_cancel": "that switch",
     "BinaryContent._identifier": "the field that holds a file's name, if the user has given one",
     "FileUrl._media_type": "like `_identifier`, for the type",
     "EvaluatorContext._span_tree": "the only way to give an evaluator the spans of a recorded run",
@@ -120,6 +137,7 @@ OTHERS = {
     "ipywidgets.DOMWidget._dom_classes": "`add_class` would send one more message for each widget",
     "marimo._runtime": "no public name gives the notebook's file, or tells a cell from a callback",
     "matplotlib._pylab_helpers": "lists the open figures without importing pyplot or activating a figure",
+    "opentelemetry.trace._TRACER_PROVIDER": "`get_tracer_provider` is slow while no provider is set",
 }
 
 OURS = {"_agentbook_usage", "_as_sent", "_events", "_for_provider", "_in_state", "_journaled", "_origins_of"}
@@ -136,7 +154,8 @@ def names_of(*tables: dict[str, str]) -> set[str]:
     return {name.rpartition(".")[2] for table in tables for name in table}
 
 
-LISTED = names_of(NATS_PY, ASYNCIO, IPYTHON, DOCUMENTED, HTTP_CLIENTS, STANDARD_LIBRARY, PYDANTIC_AI, OTHERS)
+ALL = NATS_PY | ASYNCIO | IPYTHON | DOCUMENTED | HTTP_CLIENTS | STANDARD_LIBRARY | PYDANTIC_AI | OTHERS
+LISTED = names_of(ALL)
 
 
 class Names:
@@ -220,19 +239,90 @@ def foreign_names(package: dict[Path, Names]) -> dict[Path, set[str]]:
     return found
 
 
+def having(names: Iterable[str]) -> SimpleNamespace:
+    return SimpleNamespace(**dict.fromkeys(names))
+
+
+def names_in(module: str) -> Names:
+    """Read a library's source, for a name that exists only on Windows, or only once the user has set it."""
+    return Names(inspect.getsource(import_module(module)))
+
+
 @cache
 def installed() -> dict[str, object]:
-    """Return the owners of some listed names. They are instances, because most names are set in `__init__`."""
+    """Return the owners that cannot be imported by their name. Most are instances, whose `__init__` sets the names."""
+    import aiohttp
+    import anywidget.widget
+    import httpcore2
+    import httpx2
+    import matplotlib.backend_bases
+    import pydantic_ai.durable_exec
+    import requests
+    from aiohttp.base_protocol import BaseProtocol
+    from dateutil import tz
+    from google import genai
     from ipykernel.kernelbase import Kernel
     from nats.aio.client import Client
     from nats.aio.subscription import Subscription
     from nats.aio.transport import TcpTransport
+    from pydantic_evals.evaluators import EvaluatorContext
+
+    from agentbook import Durable
 
     async def create() -> dict[str, object]:
         objects = (Client(), Subscription(None), TcpTransport(), Kernel(), asyncio.Semaphore(), asyncio.StreamReader())
-        return {"asyncio": asyncio, "EventLoop": asyncio.get_running_loop()} | {type(o).__name__: o for o in objects}
+        loop = asyncio.get_running_loop()
+        async with aiohttp.ClientSession() as session:
+            owners = {"aiohttp.ClientSession": session, "aiohttp.BaseProtocol": BaseProtocol(loop), "EventLoop": loop}
+        return owners | {type(o).__name__: o for o in objects}
 
-    return asyncio.run(create())
+    capability = Durable.__new__(Durable)
+    pydantic_ai.durable_exec.BaseDurabilityCapability.__init__(capability)
+    google = genai.Client(api_key="key")
+    private_classes = (contextvars.ContextVar, type(threading.Lock()), queue.Empty)
+    return asyncio.run(create()) | {
+        "": having({cls.__module__ for cls in private_classes} | names_in("subprocess").imports),
+        "AnyWidget": having(value for value in vars(anywidget.widget).values() if isinstance(value, str)),
+        "BaseDurabilityCapability": having([*dir(Durable.__base__), *vars(capability)]),
+        "BinaryContent": pydantic_ai.BinaryContent(b"", media_type="text/plain"),
+        "EvaluatorContext": having(field.name for field in dataclasses.fields(EvaluatorContext)),
+        "FileUrl": pydantic_ai.ImageUrl("https://example.com/chart.png"),
+        "IPython": having(names_in("IPython.core.interactiveshell").on_others),
+        "NamedTuple": NamedTuple("Empty", []),
+        "dateutil.tzfile": tz.gettz("Europe/Berlin"),
+        "genai.BaseApiClient": getattr(google, "_api_client", None),
+        "genai.Client": google,
+        "httpcore.ConnectionPool": httpcore2.ConnectionPool(),
+        "httpx.Response": httpx2.Response(200, content=b"body"),
+        "matplotlib": matplotlib,
+        "requests.Response": requests.Response(),
+        "subprocess.Popen": having(names_in("subprocess").members),
+    }
+
+
+def functions_of_harness() -> SimpleNamespace:
+    folder = Path(import_module("pydantic_ai_harness").__file__).parent
+    source = "\n".join(path.read_text(encoding="utf-8") for path in folder.rglob("*.py"))
+    return having(re.findall(r"^(?:async )?def (\w+)", source, re.MULTILINE))
+
+
+IN_SOAKS = [
+    ("libraries", "harness", functions_of_harness),
+    ("libraries", "harness.Skills", lambda: resolve_name("pydantic_ai_harness.skills:Skills")),
+    ("libraries", "BaseTool", lambda: resolve_name("langchain_core.tools:BaseTool")),
+    ("libraries", "httpcore.ConnectionPool", lambda: import_module("httpcore").ConnectionPool()),
+    ("libraries", "httpx.Response", lambda: import_module("httpx").Response(200, content=b"body")),
+    ("crewai", "BaseTool", lambda: resolve_name("crewai.tools:BaseTool")),
+    ("front_ends", "marimo", lambda: import_module("marimo")),
+]
+"""The owners that the test environment lacks, each with the environment of tests/soak/soak.mk that has it."""
+
+ONLY_IN_SOAKS = {owner for _, owner, _ in IN_SOAKS} - {"httpcore.ConnectionPool", "httpx.Response"}
+"""The test environment has the successors of the other two, httpcore2 and httpx2."""
+
+
+def owner_of(name: str) -> str:
+    return name.rpartition(".")[0]
 
 
 def test_every_private_name_that_is_used_is_listed() -> None:
@@ -268,10 +358,66 @@ def test_each_way_to_use_a_private_name_is_found(use: str) -> None:
     assert foreign_names({PACKAGE: Names(use)}) == {PACKAGE: {"_x1"}}
 
 
-@pytest.mark.parametrize("name", NATS_PY | ASYNCIO | IPYTHON)
+@pytest.mark.parametrize("name", [name for name in ALL if owner_of(name) not in ONLY_IN_SOAKS])
 def test_the_installed_library_has_each_private_name_that_is_used(name: str) -> None:
-    owner, attribute = name.split(".")
-    assert hasattr(installed()[owner], attribute)
+    owner, _, attribute = name.rpartition(".")
+    assert hasattr(installed()[owner] if owner in installed() else resolve_name(owner), attribute)
+
+
+@pytest.mark.parametrize(("environment", "owner", "get"), IN_SOAKS)
+def test_the_library_of_a_soak_has_each_private_name_that_is_used(environment: str, owner: str, get) -> None:
+    makefile = (Path(__file__).parents[1] / "soak/soak.mk").read_text(encoding="utf-8")
+    assert f"$(call PRIVATE_NAMES,{environment})" in makefile
+    if environment not in os.environ.get("AGENTBOOK_REQUIRE", "").split(","):
+        pytest.skip(f"tests/soak/soak.mk runs it in build/{environment}")
+    attributes = {name.rpartition(".")[2] for name in ALL if owner_of(name) == owner}
+    assert attributes
+    assert attributes - set(dir(get())) == set()
+
+
+def test_each_private_method_of_pydantic_ai_that_is_overridden_is_listed() -> None:
+    from agentbook import Durable
+
+    overridden = private(set(vars(Durable))) & set(dir(Durable.__base__))
+    assert {name for name in overridden if callable(getattr(Durable, name))} <= names_of(PYDANTIC_AI)
+
+
+@pytest.mark.parametrize("name", [name for name, reason in ALL.items() if reason.startswith("overridden:")])
+def test_a_library_without_an_overridden_method_is_refused(name: str, monkeypatch) -> None:
+    from agentbook import Durable
+
+    library, base, use = {
+        "BaseDurabilityCapability": ("pydantic-ai-slim", Durable.__base__, lambda: runpy.run_path(ADAPTER)),
+        "Client": ("nats-py", DirectClient.__base__, DirectClient),
+        "EventLoop": ("Python", UserLoop.__base__, lambda: runpy.run_path(inspect.getfile(UserLoop))),
+    }[owner_of(name)]
+    method = name.rpartition(".")[2]
+    for cls in base.__mro__:
+        if method in vars(cls):
+            monkeypatch.delattr(cls, method)
+    with pytest.raises(agentbook.ConfigError, match=rf"Cannot use {library} \d.*\.{method}, .* Install {library} \d"):
+        use()
+
+
+def test_an_aiohttp_that_would_ignore_the_headers_of_a_replay_is_refused(monkeypatch) -> None:
+    from agentbook.adapters.any_library.hooks import hooks
+
+    monkeypatch.delattr("aiohttp.ClientResponse._headers")
+    with pytest.raises(agentbook.ConfigError, match=r"aiohttp \d.* ClientResponse\._headers"), hooks(None):
+        pass
+
+
+def test_a_client_of_google_whose_key_cannot_be_redacted_is_refused(monkeypatch) -> None:
+    from pydantic_ai.models.google import GoogleModel
+    from pydantic_ai.providers.google import GoogleProvider
+
+    from agentbook.models.provider_client import secrets_of
+
+    provider = GoogleProvider(api_key="key")
+    model = GoogleModel("gemini-2.5-flash", provider=provider)
+    monkeypatch.delattr(provider.client, "_api_client")
+    with pytest.raises(agentbook.ConfigError, match=r"google-genai \d.* Client\._api_client"):
+        secrets_of(model)
 
 
 def test_only_the_transport_uses_private_names_of_nats_py_and_assigns_no_unlisted_one() -> None:
