@@ -7,7 +7,7 @@ import pytest
 from support.journal_steps import Step, outcome, through_proxy
 from support.tool_calls import prepared_call
 
-from agentbook.base.errors import Fenced, JournalFull, JournalTruncated, Stale
+from agentbook.base.errors import Fenced, JournalFull, JournalTruncated, Stale, UsageError
 from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal.records import ToolIntent, ToolResult
 
@@ -103,6 +103,22 @@ async def test_a_tool_that_emits_after_it_ended_writes_nothing(step):
     await outcome(kept[0].emit("late"))
     assert (await step.kinds())[-1] == "commit"
     await step.audit()
+
+
+async def test_a_tool_cannot_emit_after_it_has_ended_with_an_unknown_outcome(step):
+    journal = await step.open()
+    kept = []
+
+    async def times_out(call):
+        kept.append(call)
+        raise TimeoutError
+
+    await journal.tool(ToolCall("charge"), "unsafe", times_out)
+
+    refusal = await outcome(kept[0].emit("late"))
+
+    assert isinstance(refusal, UsageError)
+    assert (await step.kinds())[-1] == "tool.result"
 
 
 async def test_call_cancelled_while_its_result_is_pending_gets_one_result(step, server, settings):
