@@ -12,10 +12,10 @@ from typing import Literal
 from agentbook.agents.worker.who_executes_a_run import ask_owner
 from agentbook.book.reading.interventions import for_user
 from agentbook.book.reading.outcome import summary
-from agentbook.durable.journal.records import FailedRequest, Record, Timer
+from agentbook.durable.journal.records import Commit, FailedRequest, Record, Timer
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
-from agentbook.durable.runs.drivers import Driver, needs_caller
+from agentbook.durable.runs.drivers import Driver, needs_caller, open_agents
 from agentbook.durable.runs.liveness import Holder, Stalled, ask_holder, holding_of, missing_version, open_claim
 from agentbook.durable.runs.pending import waiting_in
 from agentbook.durable.runs.pending_items import Waiting
@@ -80,6 +80,16 @@ async def why_stuck(connection: Connection, run: RunSnapshot, *, positions: bool
     elif not items:
         other = await _at_rest(connection, run)
     return reasons if other is None else [*reasons, other]
+
+
+async def is_at_restart_limit(connection: Connection, run: RunSnapshot) -> bool:
+    """Return whether a run, or a sub-agent that it waits for, has halted because its workers kept crashing."""
+    if run.status != "halted":
+        return False
+    last = await storage.last_record(connection, run.run, run.step_name)
+    if isinstance(last, Commit) and last.reason == "restart_limit":
+        return True
+    return any([await is_at_restart_limit(connection, child) for child in await open_agents(connection, run)])
 
 
 def _pending(item: Waiting) -> Reason:
