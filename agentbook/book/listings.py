@@ -219,7 +219,7 @@ def _read_each(
     found: dict[str, T] = {}
     with reading_progress() as report:
         for batch in _in_batches(report, activity, runs):
-            found |= book.core.service.call(read, book.core.connection, batch)
+            found |= book.core.call(read, batch)
     return found
 
 
@@ -233,7 +233,7 @@ def _in_batches(report: Report, activity: str, runs: list[T]) -> Iterator[list[T
 
 def static_view(book: Book) -> dict[str, str]:
     """Render the newest runs of an open book, for a front end without widgets."""
-    return _with_figures(book.core.service.call(_static_dashboard, book.core.connection), book, {})
+    return _with_figures(book.core.call(_static_dashboard), book, {})
 
 
 async def _static_dashboard(connection: Connection) -> Dashboard:

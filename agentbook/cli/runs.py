@@ -181,7 +181,7 @@ def stop(run: Run) -> None:
 def cancel(run: Run, reason: Why = None) -> None:
     """End a run now."""
     say(execute(run, operations.cancel, reason).text)
-    for line in run.book.core.service.call(unsettled_keys, run.book.core.connection, run.id):
+    for line in run.book.core.call(unsettled_keys, run.id):
         say(line)
 
 
@@ -240,8 +240,7 @@ def export(
 ) -> None:
     """Write a run and its sub-agents to one file."""
     say(f"Exported run {run.id} to {run.export(file)}.")
-    core = run.book.core
-    newest = core.service.call(newest_try, core.connection, run.id)
+    newest = run.book.core.call(newest_try, run.id)
     if newest != run.id:
         say(f"Its cell has a newer try: {newest}")
 

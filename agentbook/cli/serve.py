@@ -77,7 +77,7 @@ def serve(
             book.core.service.call(book.core.worker.drain, 0)
         book.register(*agents.values())
         own, path = _own_token(book)
-        book.core.service.call(storage.note_gateway_address, book.core.connection, urls[0])
+        book.core.call(storage.note_gateway_address, urls[0])
         worker.add_hooks(book)
         offered = ", ".join(sorted(agents)) or "the book"
         if not works:
@@ -133,9 +133,9 @@ def _own_token(book: Book) -> tuple[str, Path]:
         stored = read_small(path).decode("utf-8", "replace").strip()
         own = read_small(path, secret=True).decode("utf-8", "replace").strip()
         if stored and not own:  # other users could read it
-            book.core.service.call(tokens.revoke_one, book.core.connection, stored)
-        if book.core.service.call(tokens.verify, book.core.connection, own) is None:
-            own = book.core.service.call(tokens.issue, book.core.connection, Grant(name=current_user(), right="all"))
+            book.core.call(tokens.revoke_one, stored)
+        if book.core.call(tokens.verify, own) is None:
+            own = book.core.call(tokens.issue, Grant(name=current_user(), right="all"))
             write_private(path, own)
     except OSError as error:
         raise ServerError(f"Cannot store the token in {folder.path}: {error.strerror}", "store_unavailable") from None
@@ -182,9 +182,9 @@ def token(
             grant = Grant(name=name, right=right or "read", run=run, agents=_agent_names(agents), expires=expires)
             _issue(book, grant, json)
         elif revoke is None:
-            _show(book.core.service.call(tokens.grants, book.core.connection), "valid", json)
+            _show(book.core.call(tokens.grants), "valid", json)
         else:
-            revoked = book.core.service.call(tokens.revoke, book.core.connection, revoke)
+            revoked = book.core.call(tokens.revoke, revoke)
             if not revoked:
                 raise UsageError(f"{revoke!r} has no token. List the tokens with `agentbook token`.")
             _show(revoked, "revoked", json)
@@ -202,9 +202,9 @@ def _issue(book: Book, grant: Grant, json: bool) -> None:
     has_wrong_scope = is_for_worker != bool(grant.agents) or bool(grant.agents and grant.run)
     if has_wrong_scope and not grant.is_customer:
         raise ConfigError("--for work and --agent require each other, and exclude --run: --for work --agent billing")
-    earlier = book.core.service.call(tokens.grants, book.core.connection)
-    new = book.core.service.call(tokens.issue, book.core.connection, grant)
-    address = book.core.service.call(storage.gateway_address, book.core.connection) or f"http://{_HOST}:{_PORT}"
+    earlier = book.core.call(tokens.grants)
+    new = book.core.call(tokens.issue, grant)
+    address = book.core.call(storage.gateway_address) or f"http://{_HOST}:{_PORT}"
     link = _link(address, new, grant.run)
     if json:
         as_json({**grant.model_dump(mode="json"), "token": new, "url": address, "link": link})

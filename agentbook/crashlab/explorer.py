@@ -256,7 +256,7 @@ class Explorer:
                 self._finish(run, worker)
         executed = CallsByName(name for (name,) in self.logged(run_id, "executed"))
         core = self.book.core
-        whole = loaded(core.service.call(read_tree_with_state, core.connection, run_id))  # the book is deleted later
+        whole = loaded(core.call(read_tree_with_state, run_id))  # the book is deleted later
         trial = Trial(fault, reached, executed, whole.status, whole, run.timeline)
         return replace(trial, problem=self._violation(trial) or problem)
 

@@ -141,10 +141,10 @@ class _Thread:
         if state.agent != self._agent:
             raise Refused(409, "run_conflict", f"Thread {self.run} belongs to {state.agent}, not to {self._agent}.")
         core = self._book.core
-        stored = await core.service.acall(inputs.received(core.connection, self.run, state.step.name))
+        stored = await core.acall(inputs.received, self.run, state.step.name)
         self._received = {}
         for id_, content in stored.items():
-            self._received[id_] = codec.plain(await core.service.acall(unspilled(core.connection, self.run, content)))
+            self._received[id_] = codec.plain(await core.acall(unspilled, self.run, content))
         first = state.labels.get(_FIRST_MESSAGE_LABEL)
         if first:
             self._received[first] = state.input

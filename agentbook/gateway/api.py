@@ -335,7 +335,7 @@ async def get_costs(run: ReadableRun) -> bodies.RunCosts:
 )
 async def export_run(run: ReadableRun) -> Response:
     """Download a run and its sub-agents as JSON Lines, for `agentbook.load`."""
-    data = await run.book.core.service.acall(exported(run.book.core.connection, run.id))
+    data = await run.book.core.acall(exported, run.id)
     headers = {"Content-Disposition": f'attachment; filename="{run.id}.jsonl"'}
     return Response(data, headers=headers, media_type="application/octet-stream")
 
@@ -370,7 +370,7 @@ async def create_chat_token(body: bodies.ChatTokenRequest, book: TheBook, caller
     expires = min(expires, caller.expires or expires)
     name = _CUSTOMER + body.customer
     grant = tokens.Grant(name=name, right="chat", run=body.thread, agents=(body.agent,), expires=expires)
-    token = await book.core.service.acall(tokens.issue(book.core.connection, grant))
+    token = await book.core.acall(tokens.issue, grant)
     return bodies.ChatToken(token=token, expires=expires)
 
 
@@ -378,7 +378,7 @@ async def create_chat_token(body: bodies.ChatTokenRequest, book: TheBook, caller
 async def revoke_chat_tokens(customer: str, book: TheBook, caller: MayRun) -> None:
     """Revoke all chat tokens of a customer, and close their streams."""
     require(caller, "run", "*")
-    await book.core.service.acall(tokens.revoke(book.core.connection, _CUSTOMER + customer))
+    await book.core.acall(tokens.revoke, _CUSTOMER + customer)
 
 
 @router.get("/metrics", tags=["gateway"], response_class=PlainTextResponse)

@@ -130,10 +130,9 @@ class Guard:
             raise too_large(self.max_body)
 
     async def _caller(self, token: str) -> tokens.Grant:
-        connection = self.book.core.connection
         try:
             async with asyncio.timeout(_VERIFY_SECONDS):
-                grant = await self.book.core.service.acall(tokens.verify(connection, token))
+                grant = await self.book.core.acall(tokens.verify, token)
         except (TimeoutError, AgentbookError) as error:
             # The error's text names folders and servers, and the caller is not authenticated yet.
             hint = "Try again shortly. The book's owner can see the cause with `agentbook server status`."
@@ -160,7 +159,7 @@ class Guard:
 
     async def _until_invalid(self, token: str) -> Refused:
         try:
-            await self.book.core.service.acall(tokens.until_invalid(self.book.core.connection, token))
+            await self.book.core.acall(tokens.until_invalid, token)
         except AgentbookError:
             return stopping()
         return _invalid_token()

@@ -98,7 +98,7 @@ async def start(book: Book, request: bodies.StartRequest, *, typed: bool = False
 
 async def check_agent(book: Book, agent: str, run: str) -> None:
     """Raise `NotFound` unless `run` is a run of `agent`, or this gateway could start one."""
-    existing = await book.core.service.acall(storage.load(book.core.connection, run))
+    existing = await book.core.acall(storage.load, run)
     if existing is None or existing.snapshot.shown_type != agent:
         await book.core.service.acall(book.core.definitions.by_name(agent))
 
@@ -121,7 +121,7 @@ def _budget(limits: bodies.BudgetLimits | None) -> Budget | None:
 
 async def handle(book: Book, run: str) -> Run:
     """Return a run's handle. Raise `RunNotFound` if the run is unknown or purged."""
-    await book.core.service.acall(_load(book.core.connection, run))
+    await book.core.acall(_load, run)
     return Run(book, run)
 
 
@@ -141,7 +141,7 @@ async def _load(connection: Connection, run: str) -> storage.Versioned:
 
 async def state(book: Book, run: str, wait: float = 0.0) -> RunState:
     """Return a run once it has ended or needs a decision, or after `wait` seconds."""
-    return await book.core.service.acall(_state(book.core.connection, check_any_run_id(run), wait))
+    return await book.core.acall(_state, check_any_run_id(run), wait)
 
 
 async def _state(connection: Connection, run: str, wait: float) -> RunState:
@@ -184,7 +184,7 @@ async def runs(book: Book, wanted: RunFilter, limit: int, after: str | None, onl
         created, _, run = after.partition("_")
         wanted = replace(wanted, after=(created, run))
     if only is None:
-        found = await book.core.service.acall(listed(book.core.connection, wanted, limit))
+        found = await book.core.acall(listed, wanted, limit)
     else:
         found = await book.core.service.acall(_listed_alone(book, only, wanted))
     page = [bodies.RunSummary(**_summary(info)) for info in found]
@@ -206,11 +206,9 @@ async def _listed_alone(book: Book, run: str, wanted: RunFilter) -> RunList:
 
 async def pending(book: Book, only: str | None = None) -> list[Pending]:
     """Return the questions, approvals and halts that need a decision. If `only` is a run id, return only that run's."""
-    found = await book.core.service.acall(list_pending(book.core.connection))
+    found = await book.core.acall(list_pending)
     found = [item for item in found if only in (None, item.run) and item.kind != "key"]
-    return [
-        _pending(item) for item in await book.core.service.acall(with_earlier_versions(book.core.connection, found))
-    ]
+    return [_pending(item) for item in await book.core.acall(with_earlier_versions, found)]
 
 
 def _pending(waiting: Waiting) -> Pending:
@@ -260,16 +258,16 @@ async def submit(book: Book, run: str, step: str | None, sent: bodies.InputReque
 
 async def input_state(book: Book, run: str, step: str | None, request_id: str, wait: float = 0.0) -> InputState:
     """Return an input once it is settled, or after `wait` seconds."""
-    found = await book.core.service.acall(inputs.find(book.core.connection, run, step, request_id))
+    found = await book.core.acall(inputs.find, run, step, request_id)
     if found is None:
         raise NotFound(f"Run {run} has no input {request_id!r}: it was never sent, or settled over seven days ago.")
     if wait:
-        found = await book.core.service.acall(inputs.outcome(book.core.connection, found, wait))
+        found = await book.core.acall(inputs.outcome, found, wait)
     return await _input_state(book, found)
 
 
 async def _input_state(book: Book, stored: inputs.StoredInput, *, differs: bool = False) -> InputState:
-    content = codec.plain(await book.core.service.acall(inputs.content_of(book.core.connection, stored)))
+    content = codec.plain(await book.core.acall(inputs.content_of, stored))
     public_state = "queued" if stored.unread else stored.state
     fields = {"run_id": stored.run, "content": content, "state": public_state}
     return InputState.model_validate({**dict(stored), **fields, "differs": differs})
@@ -281,7 +279,7 @@ async def answered(book: Book, result: operations.Result[Input]) -> InputState:
 
 async def journal(book: Book, run: str, step: str, first: int, limit: int) -> JournalPage:
     """Return records from sequence `first` on. A page of large records has fewer than `limit`."""
-    return await book.core.service.acall(_journal(book.core.connection, run, step, first, limit))
+    return await book.core.acall(_journal, run, step, first, limit)
 
 
 async def _journal(connection: Connection, run: str, step: str, first: int, limit: int) -> JournalPage:

@@ -131,7 +131,7 @@ async def _records(book: Book, run: str, first: int) -> Chunks:
             for record in batch:
                 large = references(record)
                 if large:
-                    record = await book.core.service.acall(filled_to_show(book.core.connection, record))
+                    record = await book.core.acall(filled_to_show, record)
                 ready.append(encode_event(record_json(record), str(record.seq)))
                 if large:
                     yield b"".join(ready)

@@ -197,7 +197,7 @@ def test_a_link_offers_what_it_may_do_and_says_when_it_has_ended(served, visit, 
     assert asking.wait() == "large"
     shows(page, "ada", ".ab-log")
 
-    book.core.service.call(tokens.revoke, book.core.connection, "ada")
+    book.core.call(tokens.revoke, "ada")
     shows(page, "Ask the person who runs this server")
     shoot(page, "page-revoked")
     page.get_by_role("link", name="Continue with that link").click()

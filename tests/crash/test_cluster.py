@@ -56,7 +56,7 @@ def test_a_turn_goes_on_though_the_server_that_leads_its_journal_is_killed(clust
 
     agent = Agent("payer", model=ScriptedModel([ToolCall("pay"), "done"]), tools=[pay])
     with open_book(cluster.servers[0].target.url, settings=Settings(append_deadline=DEADLINE)) as book:
-        book.core.service.call(ensure, book.core.connection, ACCESS)
+        book.core.call(ensure, ACCESS)
     with open_book(cluster.url(), settings=Settings(append_deadline=DEADLINE)) as book:
         api, names = book.core.connection.api, book.core.connection.names
         bases = [*layout(names), ACCESS]

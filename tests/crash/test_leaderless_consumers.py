@@ -36,7 +36,7 @@ def can_vote_for_every_stream(server):
 
 
 def ensure(book, kind):
-    return book.core.service.call(ensure_queue, book.core.connection, kind, NEVER)
+    return book.core.call(ensure_queue, kind, NEVER)
 
 
 async def queued(connection, kind):

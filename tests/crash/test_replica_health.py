@@ -40,7 +40,7 @@ def book(cluster):
 
 
 def faults(book):
-    found = book.core.service.call(replica_faults, book.core.connection)
+    found = book.core.call(replica_faults)
     return {(fault.kind, fault.server): len(fault.streams) for fault in found}
 
 

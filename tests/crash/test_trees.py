@@ -106,7 +106,7 @@ def start(book, name):
 def journals(book, run):
     """The journals of a tree, as far as they are there."""
     ids = [run, f"{run}~agent~0~1", f"{run}~agent~0~1~agent~0~1", f"{run}~agent~0~3"]
-    known = [each for each in ids if book.core.service.call(exists, book.core.connection, each)]
+    known = [each for each in ids if book.core.call(exists, each)]
     return {each: book.get(each).journal() for each in known}
 
 

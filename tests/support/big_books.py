@@ -21,7 +21,7 @@ def copy_runs(book, run_ids, copies, *, journals=True):
     Copy N of ``refund-a`` is ``refund-a-N``, and the last copy started a second before its original. Ids are replaced
     as text, so choose distinctive ones. Copies have no events, sub-agents or large values, and fail an audit.
     """
-    return book.core.service.call(_copy_runs, book.core.connection, run_ids, copies, journals)
+    return book.core.call(_copy_runs, run_ids, copies, journals)
 
 
 async def _copy_runs(connection, run_ids, copies, journals):

@@ -669,8 +669,7 @@ class User:
         return True
 
     def _ids(self) -> list[str]:
-        core = self.book.core
-        return sorted(name for name in core.service.call(storage.ids, core.connection) if root_of(name) == name)
+        return sorted(name for name in self.book.core.call(storage.ids) if root_of(name) == name)
 
     def _runs(self) -> list[Run]:
         return [Run(self.book, name) for name in self._ids() if name not in self._purged]

@@ -32,9 +32,7 @@ class Gateway(ExitStack):
         self.http = self.client(self.token)
 
     def issue(self, name, right, **more):
-        return self.book.core.service.call(
-            tokens.issue, self.book.core.connection, tokens.Grant(name=name, right=right, **more)
-        )
+        return self.book.core.call(tokens.issue, tokens.Grant(name=name, right=right, **more))
 
     def client(self, token=None):
         headers = {"Authorization": f"Bearer {token}"} if token else {}

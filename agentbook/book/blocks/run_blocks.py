@@ -229,7 +229,7 @@ async def handle_event(
     refuse_in_fork("call book.once(…)", run)
     delivery = step_call("event", fn, args, policy=CallPolicy(replay=replay), with_globals=True)
     if delivery.replay == "unsafe":
-        releases = await core.service.acall(count_releases(core.connection, key))
+        releases = await core.acall(count_releases, key)
         if releases:
             run = _run_of(f"{key}\0{releases}")  # the earlier run keeps its result
     event = functools.partial(BlockRuntime.handle_event, key=key, fn=fn, args=args, replay=replay, timeout=timeout)

@@ -186,7 +186,7 @@ class CallTable:
             event = history.add(record)
             self._garbage_bytes += len(message.data)
             if b'"$blob"' in message.data and self._needs_value(event):
-                history.fill(self._runtime.service.call(filled_to_show, self._runtime.connection, record))
+                history.fill(self._runtime.call(filled_to_show, record))
                 self._garbage_bytes += _GARBAGE_BYTES
         root = self._roots[run]
         rows: list[Row] = []

@@ -54,7 +54,7 @@ async def fork(
 
     def start() -> tuple[str, bool]:
         core.check_open()
-        original = loaded(core.service.call(read_tree, core.connection, run)) if isinstance(run, str) else run
+        original = loaded(core.call(read_tree, run)) if isinstance(run, str) else run
         return _NewFork(core, original, change, is_file=original is run).start(elsewhere=elsewhere)
 
     run_id, is_new = cast("tuple[str, bool]", await in_thread(start, [], {}))

@@ -158,9 +158,7 @@ class Definitions:
             if run.run in self._runtime.worker.known.runs and (started is None or what is not started.what):
                 self._allow_limits_of(what, run.run)
         elif unpin:
-            self._runtime.service.call(
-                storage.change, self._runtime.connection, run.run, lambda now: now.with_code(now.digest)
-            )
+            self._runtime.call(storage.change, run.run, lambda now: now.with_code(now.digest))
 
     def _candidate(self, run: RunSnapshot, started: Started | None, *, resumed: bool, begin: bool) -> Runnable | None:
         if started is not None:
@@ -248,7 +246,7 @@ class Definitions:
         """Adopt this notebook's conversation from an earlier kernel, if it is between two answers."""
         if not run.awaits_message or run.origin is None or whose(run.origin, here()) != "own":
             return
-        if self._runtime.service.call(ask_owner, self._runtime.connection, run) != "gone":
+        if self._runtime.call(ask_owner, run) != "gone":
             return
         agent = self._defined(run, begin=True)
         if not isinstance(agent, BaseAgent):
@@ -285,7 +283,7 @@ class Definitions:
 
     def _allow_limits_of(self, what: Runnable, run_id: str) -> None:
         first = first_snapshot(what, run_id, None, book=self._runtime.id)
-        self._runtime.service.call(control.allow_as, self._runtime.connection, first)
+        self._runtime.call(control.allow_as, first)
 
     def _replacement(self, started: Started, resumed: bool) -> Runnable | None:
         """Return a newer definition to replace the one that started a run, or None. Never one built for another run."""

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 from pydantic import ValidationError
 
@@ -29,6 +29,11 @@ from agentbook.jetstream.server.embedded import Lease
 
 if TYPE_CHECKING:
     from agentbook.views.run_facts import RefusedWrite
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+_NeedsConnection = Callable[Concatenate[Connection, P], Coroutine[Any, Any, T]]
 
 _RUNS = 1000
 """The maximum number of runs whose fenced holders are remembered."""
@@ -118,6 +123,14 @@ class Runtime:
     def embedded(self) -> bool:
         return self.lease is not None
 
+    def call(self, function: _NeedsConnection[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run ``function(connection, …)`` on the service loop, and block until it returns."""
+        return self.service.call(function, self.connection, *args, **kwargs)
+
+    async def acall(self, function: _NeedsConnection[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run ``function(connection, …)`` on the service loop, and await it from another loop."""
+        return await self.service.acall(function(self.connection, *args, **kwargs))
+
     def check_open(self) -> None:
         if self.service.closing:
             raise closed()
@@ -133,7 +146,7 @@ class Runtime:
 
     def snapshot_of(self, run_id: str) -> RunSnapshot | None:
         """Read a run's snapshot, or return None if there is no such run. This blocks."""
-        current = self.service.call(storage.load, self.connection, run_id)
+        current = self.call(storage.load, run_id)
         return None if current is None else current.snapshot
 
     def name_run(self, run_id: str) -> None:

@@ -145,7 +145,7 @@ class Bridge:
     async def signed(self, ticket: str, caller: Grant) -> str:
         """Return a task id that is valid only for this caller, at any gateway of the book."""
         if not self._key:
-            self._key = await self._book.core.service.acall(tokens.signing_key(self._book.core.connection))
+            self._key = await self._book.core.acall(tokens.signing_key)
         message = f"{ticket}.{caller.name}".encode()
         signature = hmac.digest(self._key, message, "sha256")[:16]
         return f"{ticket}.{signature.hex()}"

@@ -583,10 +583,9 @@ def test_neither_a_follow_up_nor_its_check_downloads_the_earlier_exchanges(book,
             yield stored
 
     monkeypatch.setattr(Connection, "read", noting)
-    connection = book.core.connection
     *earlier, _ = run.journal()
     old = {(JOURNAL, record.seq) for record in earlier}
-    old |= {(INPUTS, item.seq) for item in book.core.service.call(inputs.listed, connection, run.id, "*")[:-1]}
+    old |= {(INPUTS, item.seq) for item in book.core.call(inputs.listed, run.id, "*")[:-1]}
     downloaded.clear()
 
     run.follow_up("stock", request_id=f"{CELL_REQUEST}new")
@@ -602,7 +601,7 @@ def test_what_was_read_of_a_conversation_is_forgotten_once_the_server_has_remove
     connection = book.core.connection
 
     def ids(read):
-        return [item.request_id for item in book.core.service.call(read, connection, run.id, "agent")]
+        return [item.request_id for item in book.core.call(read, run.id, "agent")]
 
     assert ids(inputs.listed) == messages[1:]
     book.core.service.call(connection.purge, INPUTS, connection.names.input(run.id, "agent", messages[1]))

@@ -151,7 +151,7 @@ def test_the_holder_refuses_a_second_keep_that_another_process_has_stored_at_the
     for request in approvals(run, 2):
         decision = Amendment("value", "sent a", request.earlier.source)
         store = partial(answers.answer, by=None, reason=None, redactor=book.core.redactor)
-        book.core.service.call(store, book.core.connection, run.id, approval_id(request.subject), decision)
+        book.core.call(store, run.id, approval_id(request.subject), decision)
 
     first, second = run.wait(DEADLINE).split("; ")
     assert (first, "Make the call again" in second) == ("sent a", True)

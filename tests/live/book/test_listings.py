@@ -93,7 +93,7 @@ def test_a_lost_dispatch_is_repaired_in_the_first_pass(unaudited, monkeypatch):
     fill(book, size)
     unstarted = {"run": "lost", "status": "running", "final": None, "step": StepSnapshot()}
     lost = book.core.snapshot_of("original").model_copy(update=unstarted)
-    book.core.service.call(storage.create, book.core.connection, lost)
+    book.core.call(storage.create, lost)
     reconciler = book.core.engine.repair
     book.core.service.call(reconciler.look, datetime.now(UTC) + timedelta(seconds=100))
     assert reconciler.counts["wedged"] == 1

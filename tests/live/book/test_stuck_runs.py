@@ -32,7 +32,7 @@ def reason_of(book, kind):
     found = {}
 
     def is_stuck():
-        for reason in book.core.service.call(why_stuck, book.core.connection, snapshot(book.get("r")), positions=True):
+        for reason in book.core.call(why_stuck, snapshot(book.get("r")), positions=True):
             found[(reason.item or reason).kind] = reason
         return kind in found
 
@@ -70,9 +70,7 @@ def waits_for(mode):
 def suspended(book):
     run = start(asks, book)
     wait_until(lambda: run.status == "waiting")
-    book.core.service.call(
-        storage.change, book.core.connection, "r", lambda run: run.model_copy(update={"suspended": "a copy"})
-    )
+    book.core.call(storage.change, "r", lambda run: run.model_copy(update={"suspended": "a copy"}))
 
 
 CASES = {

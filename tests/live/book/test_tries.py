@@ -57,8 +57,7 @@ def snapshot(run):
 
 
 def reuse(run) -> tries.TryReuse:
-    core = run.book.core
-    return core.service.call(tries.reuse_of, core.connection, snapshot(run), run.calls())
+    return run.book.core.call(tries.reuse_of, snapshot(run), run.calls())
 
 
 @pytest.mark.rule("a-cell-shows-current-code")

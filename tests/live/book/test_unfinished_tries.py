@@ -152,8 +152,7 @@ def stop(run):
 
 
 def pause(run):
-    core = run.book.core
-    core.service.call(control.pause, core.connection, run.id)
+    run.book.core.call(control.pause, run.id)
     wait_until(lambda: snapshot(run).status != "running")
 
 

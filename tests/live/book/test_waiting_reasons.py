@@ -179,7 +179,7 @@ def test_a_run_of_a_dead_process_reports_when_and_how_it_recovers(new_book, told
     with crashlab.holder(held.agent, settings=book.settings, start="r", input="hi") as child:
         wait_until(lambda: Ledger(tmp_path / "ledger").count("hold") == 1)
         child.kill()
-    wait_until(lambda: book.core.service.call(liveness.ask_holder, book.core.connection, "r", "agent") is None)
+    wait_until(lambda: book.core.call(liveness.ask_holder, "r", "agent") is None)
     book.register(held.agent)
     waiting(book.get("r"))
     wait_until(told)

@@ -32,7 +32,7 @@ def writers(book, run):
         "page.html": run.export,
         "run.jsonl": run.export,
         "proof": run.prove().save,
-        "book.zip": lambda path: book.core.service.call(backups.backup, book.core.connection, path, "here"),
+        "book.zip": lambda path: book.core.call(backups.backup, path, "here"),
         "answers.jsonl": lambda path: RecordingFile(path).add(exchange),
     }
 

@@ -323,7 +323,7 @@ class RemoteWorker:
             option: value if isinstance(value, str | float) else bool(value) for option, value in options.items()
         }
         self.call = {"name": "pay", "input": {"order": bank.order}, **as_json}
-        bank.book.core.service.call(note_remote_agent, bank.book.core.connection, self.agent)
+        bank.book.core.call(note_remote_agent, self.agent)
         self.run = bank.book.start(self.agent, "Pay.")
 
     def work(self, *, may_die=True):

@@ -201,7 +201,7 @@ def paused(book):
     gate = planned_agents.gates["a"] = threading.Event()
     run = book.start(planned_agent("mail a", "mail b"), "go", conversation=True)
     wait_until(lambda: logged("mail"))
-    book.core.service.call(control.pause, book.core.connection, run.id)
+    book.core.call(control.pause, run.id)
     gate.set()
     return run
 
@@ -209,7 +209,7 @@ def paused(book):
 def suspended(book):
     run = asking(question(book), "question")
     as_copy = {"suspended": "a copy"}
-    book.core.service.call(storage.change, book.core.connection, run.id, lambda now: now.model_copy(update=as_copy))
+    book.core.call(storage.change, run.id, lambda now: now.model_copy(update=as_copy))
     return run
 
 

@@ -63,7 +63,7 @@ def refusal(answer):
 
 
 def call(book, function, *args):
-    return book.core.service.call(function, book.core.connection, *args)
+    return book.core.call(function, *args)
 
 
 @pytest.mark.rule("a-route-needs-its-right")

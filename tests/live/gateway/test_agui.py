@@ -211,7 +211,7 @@ def test_a_stop_ends_the_answer_and_keeps_the_thread(gateway, chat):
 def test_a_stream_that_the_gateway_cuts_is_not_taken_for_success(gateway, chat):
     def revoke(event):
         if event["type"] == "RUN_STARTED":
-            gateway.book.core.service.call(tokens.revoke, gateway.book.core.connection, "leaver")
+            gateway.book.core.call(tokens.revoke, "leaver")
 
     gateway.book.register(Agent("slow", model=ScriptedModel(["At last."], delay=600)))
     seen = chat("slow", "cut", token=gateway.issue("leaver", "run"), say="Hello", watch=revoke)

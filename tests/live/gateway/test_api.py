@@ -181,12 +181,12 @@ def test_a_run_is_deleted_only_once_it_has_ended(http):
 @pytest.mark.parametrize(("how", "attempts"), [("retry", [1, 2]), ("resume", [1, 1])])
 def test_a_repeated_request_with_a_revision_does_nothing_twice(http, gateway, how, attempts):
     book, body = gateway.book, {"revision": started(http, how, "broken")["revision"]}
-    seen = book.core.service.call(control.as_seen, book.core.connection, how, book.get(how).revision)
+    seen = book.core.call(control.as_seen, how, book.get(how).revision)
     assert at_once(http, f"/runs/{how}/{how}", body) == [202, 409, 409, 409, 409]
     assert settled(http, how)["status"] == "halted"
     assert refusal(http.post(f"/runs/{how}/{how}", json=body)) == (409, "moved_on")
     with raises_reason(OperationRejected, "moved_on"):  # a request that stalled after its revision was compared
-        book.core.service.call(getattr(control, how), book.core.connection, how, seen=seen)
+        book.core.call(getattr(control, how), how, seen=seen)
     assert api_agents.attempts[how] == attempts
 
 

@@ -86,7 +86,7 @@ class Worker:
 
     def start(self, **more):
         # As a first poll does, which takes a tenth of a second.
-        self.book.core.service.call(note_remote_agent, self.book.core.connection, self.agent)
+        self.book.core.call(note_remote_agent, self.agent)
         self.run = self.book.start(self.agent, "refund order 42", **more)
         return self.take()
 

@@ -219,7 +219,7 @@ def test_each_text_is_stored_once_even_if_it_is_large_and_secrets_are_redacted(b
     assert stored(run).count('"$blob"') == 1
     assert run.check()
     book.core.service.call(book.core.connection.purge, MEMO, book.core.connection.names.memo(run.id, "agent"))
-    state = book.core.service.call(read_fold, book.core.connection, run.id, "agent", None, FoldCache()).state
+    state = book.core.call(read_fold, run.id, "agent", None, FoldCache()).state
     assert [message["output"] for message in state["messages"] if message["role"] == "tool"] == results
 
 

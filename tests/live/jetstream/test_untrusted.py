@@ -260,7 +260,7 @@ def test_unpacked_folder_opens_without_the_secrets_that_came_with_it(settings, t
 
     with agentbook.open(settings=settings) as book:
         assert book.get("diary").wait() == "private words"
-        assert book.core.service.call(tokens.verify, book.core.connection, known_token) is None
+        assert book.core.call(tokens.verify, known_token) is None
         assert _own_token(book)[0] != known_token
     assert Keyring.load(settings) == (None, [known_key.public])
     assert signing_key(settings) != known_key
@@ -270,7 +270,7 @@ def test_owners_token_is_revoked_once_others_could_read_it(book):
     exposed, path = _own_token(book)
     path.chmod(0o644)
     assert _own_token(book)[0] != exposed
-    assert book.core.service.call(tokens.verify, book.core.connection, exposed) is None
+    assert book.core.call(tokens.verify, exposed) is None
 
 
 @pytest.mark.parametrize("name", ["keys", "keys/0001-0.key"])

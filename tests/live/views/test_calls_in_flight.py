@@ -104,7 +104,7 @@ def test_a_safe_tool_that_runs_again_has_a_row_before_it_has_a_record(book, gate
     analyst = Agent("analyst", model=ScriptedModel([ToolCall("look"), "Done."]), tools=[look])
     run = book.start(analyst, "Look.", conversation=True)
     assert started.wait(DEADLINE)
-    book.core.service.call(control.pause, book.core.connection, run.id)
+    book.core.call(control.pause, run.id)
     with pytest.raises(RunWaiting, match="is paused"):
         run.wait()
     run.resume()

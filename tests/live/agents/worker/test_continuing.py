@@ -202,7 +202,7 @@ def test_a_new_run_reads_only_its_snapshot_and_sends_an_engine_only_its_end(new_
 @pytest.mark.rule("the-holder-continues")
 def test_a_run_that_has_changed_during_its_last_turn_is_completed_by_its_event(book):
     with held(book, "after_commit", TURNS - 1) as run:
-        book.core.service.call(control.allow, book.core.connection, run.id, {"max_iterations": 77})
+        book.core.call(control.allow, run.id, {"max_iterations": 77})
     wait_until(lambda: not book.core.worker.holding)
     assert book.core.service.call(book.core.connection.count, HISTORY, book.core.connection.names.event("r"))
     assert run.wait() == "Done."
@@ -239,10 +239,10 @@ def test_an_overdue_turn_that_has_committed_does_not_time_out_the_next(book):
     overdue._started -= timedelta(seconds=10 * NEVER)
 
     with held(book, "after_claim", 1, timed) as run:
-        current = book.core.service.call(storage.require, connection, "r")
+        current = book.core.call(storage.require, "r")
         seen = current.snapshot.with_step(iteration=0)  # by a heartbeat, just before the first turn's commit
-        book.core.service.call(end_if_overdue, connection, seen, dispatch_of(seen), overdue)
-        assert book.core.service.call(storage.require, connection, "r").seq == current.seq
+        book.core.call(end_if_overdue, seen, dispatch_of(seen), overdue)
+        assert book.core.call(storage.require, "r").seq == current.seq
 
     assert run.wait() == "Done."
 
@@ -250,7 +250,7 @@ def test_an_overdue_turn_that_has_committed_does_not_time_out_the_next(book):
 @pytest.mark.rule("the-holder-continues")
 def test_a_limit_that_is_set_between_turns_halts_the_run(book):
     with held(book, "after_commit", 1) as run:
-        book.core.service.call(control.allow, book.core.connection, run.id, {"max_iterations": 4})
+        book.core.call(control.allow, run.id, {"max_iterations": 4})
     wait_until(lambda: run.status == "halted" or len(claims(run)) == TURNS)
     assert claims(run)[-1].iteration == 3
     with pytest.raises(LimitReached):
@@ -281,7 +281,7 @@ def test_a_steer_between_turns_is_read_by_the_next_turn_and_settled(book):
     run.wait()
 
     assert [record.iteration for record in run.journal() if record.kind == "input.placed"] == [2]
-    (steer,) = book.core.service.call(inputs.listed, book.core.connection, "r", "agent")
+    (steer,) = book.core.call(inputs.listed, "r", "agent")
     assert steer.state == "done"
     assert dispatches(run) == [1] * TURNS
 
@@ -290,7 +290,7 @@ def test_a_steer_between_turns_is_read_by_the_next_turn_and_settled(book):
 @pytest.mark.parametrize("failpoint", ["after_commit", "after_save"])
 def test_a_resume_between_turns_leaves_the_run_to_its_holder(book, failpoint):
     with held(book, failpoint, 1) as run:
-        assert book.core.service.call(control.resume, book.core.connection, "r") == "viewing"
+        assert book.core.call(control.resume, "r") == "viewing"
     run.wait()
     assert dispatches(run) == [1] * TURNS
 
@@ -328,7 +328,7 @@ def test_a_waiter_gets_the_snapshot_that_its_book_is_saving_only_if_that_is_stor
         return await asyncio.gather(saving, storage.being_saved(connection, "r", DEADLINE))
 
     book.start(looker, "Go.", run_id="r").wait()
-    current = book.core.service.call(storage.require, connection, "r")
+    current = book.core.call(storage.require, "r")
     saved, handed = book.core.service.call(save_and_wait, current)
     assert saved.seq > current.seq
     assert handed is saved
@@ -385,7 +385,7 @@ def test_a_holder_that_finds_a_later_turn_of_its_dispatch_leaves_the_task(book, 
     with held(book, "after_commit", 1) as run:
         book.core.service.call(overtake)
     wait_until(lambda: not book.core.worker.holding)
-    book.core.service.call(redeliver, book.core.connection)
+    book.core.call(redeliver)
     wait_until(lambda: len(commits(run)) == TURNS or "Run r is halted" in caplog.text)
     assert len(commits(run)) == TURNS
     assert claims(run)[2].delivery > 1
@@ -400,7 +400,7 @@ def test_a_redelivery_resumes_a_later_turn_of_its_dispatch_and_loses_no_event(fa
     book.core.service.call(forking.fork, book.core, "original", ForkChange("r", at=-1), elsewhere=True)
     with crashlab.holder(looker, settings=book.settings, fault=f"{failpoint}@2") as child:
         child.wait()
-    book.core.service.call(redeliver, book.core.connection)
+    book.core.call(redeliver)
     run = book.get("r")
     with crashlab.holder(looker, settings=book.settings):
         assert run.wait(DEADLINE) == "Done."
@@ -426,7 +426,7 @@ def test_publishing_the_event_of_another_holder_leaves_the_task(book):
     with crashlab.holder(looker, settings=book.settings, **options) as child:
         child.wait()
     book.register(looker)
-    book.core.service.call(redeliver, book.core.connection)
+    book.core.call(redeliver)
     wait_until(lambda: announced(book, book.get("r")))
     assert book.core.service.call(book.core.worker.drain, DEADLINE)
     task = book.core.connection.names.task("looker", "r", "agent", 1)

@@ -120,7 +120,7 @@ def test_a_pinned_run_waits_for_its_version_and_says_so(new_book):
     new.start(second, "Refund me.", run_id="r", conversation=True)
     run.resume()
     wait_until(lambda: "version 1" in (run.book.runs()[0].waiting_for or ""))
-    assert any("version 1" in check.found for check in new.core.service.call(examine_runs, new.core.connection))
+    assert any("version 1" in check.found for check in new.core.call(examine_runs))
     new_book().register(desk("fixed", "1"))
     assert run.wait() == "fixed"
 

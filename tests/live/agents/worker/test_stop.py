@@ -349,8 +349,7 @@ def test_only_a_conversation_can_be_stopped(book, options):
 
 def pause(run):
     """Pause a run as the interrupt of its cell does, and wait until its holder has released it."""
-    core = run.book.core
-    assert core.service.call(control.pause, core.connection, run.id)
+    assert run.book.core.call(control.pause, run.id)
     assert_paused(run)
 
 
@@ -378,7 +377,7 @@ def test_another_process_pauses_a_run_after_its_unsafe_call(new_book, kind, monk
     desk = Desk(kind)
     run = desk.start(new_book(), "call pay")
     other = new_book().core
-    other.service.call(control.pause, other.connection, run.id)
+    other.call(control.pause, run.id)
     assert turn_closing.wait(DEADLINE)
     if is_hasty:
         run.resume()
@@ -452,7 +451,7 @@ def test_a_run_that_was_paused_without_a_holder_starts_nothing_in_the_next_proce
     run_id = desk.start(first, "ramble").id
     first.close()
     second = new_book()
-    second.core.service.call(control.pause, second.core.connection, run_id)
+    second.core.call(control.pause, run_id)
     desk.read = []
     run = second.start(desk.agent, "ramble", run_id=run_id, conversation=True)
     assert_paused(run)

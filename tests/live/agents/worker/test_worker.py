@@ -378,7 +378,7 @@ def test_an_attempt_that_timed_out_in_the_queue_does_not_start(agentbook_setting
 
     with open_book(settings=agentbook_settings, clock=clock) as book:
         first = first_snapshot(late, "r", None, book=book.core.id, created=now_of(book.core.connection))
-        book.core.service.call(start, book.core.connection, first)
+        book.core.call(start, first)
         run = book.get("r")
         clock.advance(timedelta(seconds=60))
         wait_until(lambda: run.status == "waiting")  # for the second attempt

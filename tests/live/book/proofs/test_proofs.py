@@ -328,12 +328,10 @@ def test_check_names_the_record_that_was_changed_and_prove_refuses(tampered, cha
 
 
 def test_check_names_a_changed_record_of_a_sub_agent_and_a_changed_input(tampered):
-    run, connection = onboarded(tampered), tampered.core.connection
+    run = onboarded(tampered)
     run.prove()
-    current = tampered.core.service.call(storage.require, connection, run.id)
-    tampered.core.service.call(
-        storage.save, connection, current.snapshot.model_copy(update={"input": "eve"}), current.seq
-    )
+    current = tampered.core.call(storage.require, run.id)
+    tampered.core.call(storage.save, current.snapshot.model_copy(update={"input": "eve"}), current.seq)
     child = tampered.get(run.calls().find("billing").child)
     removed = child.journal()[1]
     rewrite(child, lambda records: records.pop(1))

@@ -425,7 +425,7 @@ def test_a_revoked_reservation_fences_a_holder_that_was_only_stalled(new_book):
         with ThreadPoolExecutor() as threads:
             stalled = threads.submit(asyncio.run, pay_in(book, "stalled"))
             assert reserved.wait(DEADLINE)
-            other.core.service.call(revoke, other.core.connection)
+            other.core.call(revoke)
             asyncio.run(pay_in(other, "other"))
             woken.set()
             with pytest.raises(agentbook.Fenced, match="another call with the same effect key"):
@@ -711,7 +711,7 @@ def test_the_audit_finds_a_second_effect(book, monkeypatch, forgery):
 def restored(new_book, book, folder, meanwhile):
     """Back a book up, call `meanwhile`, and return the book as it is restored from that backup."""
     file = folder / "backup.zip"
-    contents = book.core.service.call(backups.backup, book.core.connection, file, "here")
+    contents = book.core.call(backups.backup, file, "here")
     meanwhile()
     book.close()
 
@@ -745,9 +745,7 @@ def test_an_effect_that_an_operator_records_in_a_restored_book_is_not_repeated(n
     for _ in range(2):
         book.resolve_key("pay:1", value="receipt 7", evidence="the statement")
     strays = set()
-    book.core.service.call(
-        retention.remove_values_without_run, book.core.connection, book.core.connection.clock.now(), strays
-    )
+    book.core.call(retention.remove_values_without_run, book.core.connection.clock.now(), strays)
     run = book.start(bank.agent(1), "Pay.")
     run.wait()
     (call,) = [call for call in run.calls() if call.kind == "tool"]

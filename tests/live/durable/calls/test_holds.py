@@ -158,7 +158,7 @@ def test_the_bridge_holds_a_new_call_but_not_one_that_it_has_started(new_book, c
     book = new_book(clock=clock)
     call = {"name": "pay", "input": {"order": 1}}
     with serving(book) as gateway:
-        book.core.service.call(note_remote_agent, book.core.connection, "remote")
+        book.core.call(note_remote_agent, "remote")
         book.start("remote", "Pay.")
 
         def next_task():

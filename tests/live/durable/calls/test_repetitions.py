@@ -275,7 +275,7 @@ def test_agents_of_a_workflow_share_their_unknown_calls_and_the_audit_sees_the_t
     assert finish(run) == ["done", "done"]
     unapproved = [
         whole._replace(records=[record for record in whole.records if not isinstance(record, Answer)])
-        for whole in book.core.service.call(read_tree, book.core.connection, run.id)
+        for whole in book.core.call(read_tree, run.id)
     ]
     rules = [violation.rule for violation in loaded(unapproved).check().violations]
     assert rules.count("no repetition without an approval") == 1

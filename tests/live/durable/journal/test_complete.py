@@ -78,7 +78,7 @@ def test_secret_is_never_stored_regardless_of_its_source(book):
     cancelled = book.start(agent, "x", run_id="r3")
     cancelled.cancel(f"because of {SECRET}")
 
-    stored = book.core.service.call(everything, book.core.connection)
+    stored = book.core.call(everything)
     assert sum(map(len, stored.values())) > 20
     leaks = {
         base

@@ -62,7 +62,7 @@ async def test_empty_streams_that_an_operator_created_get_the_current_format(ser
 
 def test_open_and_doctor_name_an_earlier_format(book):
     book.start(count).wait()
-    book.core.service.call(set_metadata, book.core.connection, {})
+    book.core.call(set_metadata, {})
     with pytest.raises(FormatVersion, match="no format version"):
         agentbook.open(settings=book.settings)
 
@@ -70,15 +70,15 @@ def test_open_and_doctor_name_an_earlier_format(book):
     result = CliRunner().invoke(app, ["doctor", "--dir", str(book.settings.dir)], env=environment)
     assert result.exit_code == 1
     assert "no format version" in " ".join(result.stdout.split())
-    book.core.service.call(set_metadata, book.core.connection, format_note())  # for the fixture's audit
+    book.core.call(set_metadata, format_note())  # for the fixture's audit
 
 
 def test_a_new_book_stores_its_writer(book):
-    assert book.core.service.call(notes, book.core.connection)["agentbook.writer"] == agentbook.__version__
+    assert book.core.call(notes)["agentbook.writer"] == agentbook.__version__
 
 
 def test_a_backup_of_another_format_is_refused_whatever_its_other_fields(book, tmp_path):
-    contents = book.core.service.call(backups.backup, book.core.connection, tmp_path / "this.zip", "here")
+    contents = book.core.call(backups.backup, tmp_path / "this.zip", "here")
     with ZipFile(tmp_path / "other.zip", "w") as archive:
         archive.writestr("book.json", json.dumps({"v": 99, "writer": contents.writer}))
     with pytest.raises(FormatVersion, match=f"other.zip has format version 99, .* {agentbook.__version__}. Install"):

@@ -59,7 +59,7 @@ def left(book, run="r"):
 
 def end_published(book):
     """Wait for the engine's last write, which follows the snapshot that ends `run.wait`."""
-    wait_until(lambda: book.core.service.call(ends, book.core.connection, "r"))
+    wait_until(lambda: book.core.call(ends, "r"))
 
 
 def test_purge_leaves_only_two_tombstones_without_content(book, large):
@@ -128,7 +128,7 @@ def test_a_purged_run_remembers_that_it_made_an_unsafe_call(book, caller):
     what = {"agent": payer, "sub-agent": desk, "step": order}[caller]
     book.start(what, "q", run_id="r").wait()
     book.purge("r")
-    assert book.core.service.call(storage.require, book.core.connection, "r").snapshot.had_effects
+    assert book.core.call(storage.require, "r").snapshot.had_effects
 
 
 def test_journal_tombstone_alone_reserves_the_id(book, large):

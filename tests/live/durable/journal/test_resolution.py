@@ -538,9 +538,7 @@ def test_repeating_a_resolution_republishes_its_lost_event(book):
         run.wait()
     answer = StatedOutcome("happened", "ann", value="receipt 7")
     place, redactor = ("r", "agent"), Redactor()
-    book.core.service.call(
-        resolve, book.core.connection, place, "r.agent.0.1", answer, deadline=DEADLINE, redactor=redactor
-    )
+    book.core.call(resolve, place, "r.agent.0.1", answer, deadline=DEADLINE, redactor=redactor)
     assert run.status == "halted"
     run.resolve("r.agent.0.1", value="receipt 7")
     assert run.wait() == "done"

@@ -121,10 +121,10 @@ async def test_every_spillable_field_round_trips(step, what):
 
 def test_results_and_responses_wait_while_the_object_store_is_full(book, caplog):
     fetches, model = Fetches(), ScriptedModel([LARGE])
-    book.core.service.call(limit_store, book.core.connection, 1_000_000)
+    book.core.call(limit_store, 1_000_000)
     runs = [book.start(fetches.agent("done"), "go"), book.start(Agent("writer", model=model), "go")]
     wait_until(lambda: "agent-payloads" in caplog.text)
-    book.core.service.call(limit_store, book.core.connection, -1)
+    book.core.call(limit_store, -1)
     assert [run.wait() for run in runs] == ["done", LARGE]
     assert (fetches.starts, model.requests) == (1, 1)
     assert [record.error for record in runs[0].journal() if record.kind == "tool.result"] == [None]

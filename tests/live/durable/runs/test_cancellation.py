@@ -288,9 +288,9 @@ def test_late_task_of_a_cancelled_run_is_not_executed(new_book):
     book = new_book(concurrency=1)
     called.clear()
     run, ended = starting(book)
-    stale = book.core.service.call(storage.load, book.core.connection, "r")
+    stale = book.core.call(storage.load, "r")
     run.cancel()
-    book.core.service.call(ensure, book.core.connection, stale)  # by a stalled engine
+    book.core.call(ensure, stale)  # by a stalled engine
     tasks = book.core.connection.names.task("never", "r", "*", "*")
     assert book.core.service.call(book.core.connection.count, TASKS, tasks) == 1
     ended()

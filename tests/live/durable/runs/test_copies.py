@@ -98,9 +98,7 @@ def leave_asleep(folder, run_id):
 
 def queued(book, run_id):
     """A run whose task no worker has taken."""
-    book.core.service.call(
-        idempotent_start.start, book.core.connection, first_snapshot(payer, run_id, "pay", book="gone")
-    )
+    book.core.call(idempotent_start.start, first_snapshot(payer, run_id, "pay", book="gone"))
 
 
 async def enter(book):
@@ -171,11 +169,7 @@ def test_unfinished_runs_of_a_copy_are_suspended_until_resumed(opened, caplog):
     book = opened("one")
     waiting(book, "asks")
     queued(book, "queued")
-    book.core.service.call(
-        acquire,
-        book.core.connection,
-        first_snapshot_of_block("cell", book="gone", created=book.runs()[0].created),
-    )
+    book.core.call(acquire, first_snapshot_of_block("cell", book="gone", created=book.runs()[0].created))
     old = id_of(book)
     book.close()  # its server runs on
     leave_asleep("one", "sleeps")
@@ -222,7 +216,7 @@ def test_cancelling_a_saga_in_a_copy_runs_no_compensation(opened):
 
 def suspend(book, run_id, **more):
     changes = {"suspended": "a copy", **more}
-    book.core.service.call(storage.change, book.core.connection, run_id, lambda run: run.model_copy(update=changes))
+    book.core.call(storage.change, run_id, lambda run: run.model_copy(update=changes))
 
 
 def test_release_includes_child_runs_and_keeps_the_code(book):
@@ -231,13 +225,13 @@ def test_release_includes_child_runs_and_keeps_the_code(book):
         suspend(book, run_id, **more)
     book.get("above").resume()
     assert [each.run for each in book.pending()] == ["other"]
-    assert book.core.service.call(storage.load, book.core.connection, "above").snapshot.pin == payer.pin
+    assert book.core.call(storage.load, "above").snapshot.pin == payer.pin
 
 
 @pytest.mark.parametrize("torn", [{"dispatch": 0}, {"iteration": -1}, {"accepted_seq": 1000}])
 def test_inconsistently_copied_run_cannot_be_released(book, torn):
     waiting(book, "asks")
-    step = book.core.service.call(storage.load, book.core.connection, "asks").snapshot.step
+    step = book.core.call(storage.load, "asks").snapshot.step
     suspend(book, "asks", step=step.model_copy(update=torn))
     with pytest.raises(JournalTruncated, match="being copied"):
         book.get("asks").resume()
@@ -320,9 +314,9 @@ def test_backup_of_active_runs_is_crash_consistent(opened, tmp_path, monkeypatch
 
 def test_copy_of_a_copy_keeps_the_first_suspension_reason(book):
     waiting(book, "asks")
-    run = book.core.service.call(storage.load, book.core.connection, "asks").snapshot
+    run = book.core.call(storage.load, "asks").snapshot
     for why in ("made on Monday", "made on Friday"):
-        run = book.core.service.call(in_a_copy, book.core.connection, run, why, "id")
+        run = book.core.call(in_a_copy, run, why, "id")
     assert run.suspended == "made on Monday"
 
 
@@ -399,10 +393,10 @@ def test_server_of_a_folder_with_a_similar_path_is_not_reused(opened, tmp_path):
 
 
 def test_partly_restored_book_cannot_be_opened(book):
-    book.core.service.call(streams.note, book.core.connection, {streams.RESTORING: "yes"})
+    book.core.call(streams.note, {streams.RESTORING: "yes"})
     with pytest.raises(ConfigError, match="partly restored"):
         agentbook.open(settings=book.settings)
-    book.core.service.call(streams.note, book.core.connection, {streams.RESTORING: ""})
+    book.core.call(streams.note, {streams.RESTORING: ""})
 
 
 def test_book_moved_to_a_cluster_resumes_only_there(opened, tmp_path, monkeypatch, request):
@@ -438,7 +432,7 @@ def test_book_moved_to_a_cluster_resumes_only_there(opened, tmp_path, monkeypatc
 
 def test_a_backup_replaces_no_file(book, tmp_path):
     def back_up(path):
-        book.core.service.call(backups.backup, book.core.connection, path, "here")
+        book.core.call(backups.backup, path, "here")
 
     orders = tmp_path / "orders.csv"
     orders.write_text("order\n42\n")

@@ -114,7 +114,7 @@ def test_the_engine_delivers_for_a_sender_that_crashed(book, state, link):
     left = inputs.StoredInput(
         run=run.id, step="main", request_id="early:a", mode="early", question="go", state=state, link=link, at="2026"
     )
-    book.core.service.call(inputs.create, book.core.connection, left)
+    book.core.call(inputs.create, left)
     assert run.wait() == []
 
 

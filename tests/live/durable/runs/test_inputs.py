@@ -133,7 +133,7 @@ def test_input_has_a_defined_outcome_in_every_run_state(book):
             ended.steer("late")
     given = {"request_id": "x", "mode": "steer", "content": 1, "redactor": book.core.redactor}
     with pytest.raises(RunNotFound):
-        book.core.service.call(inputs.submit, book.core.connection, "nobody", None, **given)
+        book.core.call(inputs.submit, "nobody", None, **given)
     listener.gate.set()
 
 
@@ -200,7 +200,7 @@ def test_invalid_input_is_rejected_before_any_write(book, given, error, said):
     arguments = {"request_id": "m", "mode": "steer", "content": "x", "step": None} | given
     step = arguments.pop("step")
     with pytest.raises(error, match=said):
-        book.core.service.call(inputs.submit, book.core.connection, "r", step, redactor=book.core.redactor, **arguments)
+        book.core.call(inputs.submit, "r", step, redactor=book.core.redactor, **arguments)
     assert run.inputs() == []
     listener.gate.set()
     run.wait()

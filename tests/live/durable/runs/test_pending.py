@@ -264,7 +264,7 @@ def test_unreadable_runs_are_listed_and_hide_no_others(settings):
     with agentbook.open(settings=settings) as book:
         runs = {name: book.start(asks, run_id=name) for name in (*damaged, "whole")}
         wait_until(lambda: len(book.runs("waiting")) == len(runs))
-        book.core.service.call(damage, book.core.connection)
+        book.core.call(damage)
         listed = {each.run: each.kind for each in book.pending()}
         assert listed == {**dict.fromkeys(damaged, "unreadable"), "whole": "question"}
         with pytest.raises(JournalTruncated, match="tail missing"):

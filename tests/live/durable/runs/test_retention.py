@@ -69,10 +69,10 @@ def test_purged_run_leaves_no_timer_and_ignores_a_late_wake(book, kind):
     run = book.start(KINDS[kind], run_id="r")
     wait_until(lambda: run.status == "waiting" and timers(book))
     dispatch = snapshot_of(run).step.dispatch
-    stale = book.core.service.call(storage.load, book.core.connection, "r")
+    stale = book.core.call(storage.load, "r")
     run.cancel()
     # A stalled engine arms the timers of an outdated snapshot.
-    book.core.service.call(arm_timers, book.core.connection, stale.snapshot)
+    book.core.call(arm_timers, stale.snapshot)
     assert TIMERS in left(book)
     book.purge("r")
     gone = {base: count for base, count in left(book).items() if base not in (JOURNAL, RUNS)}

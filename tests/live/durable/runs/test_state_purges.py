@@ -51,7 +51,7 @@ def reconcile(book, hours=0):
     strays = set()
     for _ in range(2):
         now = datetime.now(UTC) + timedelta(hours=hours)
-        book.core.service.call(retention.remove_values_without_run, book.core.connection, now, strays)
+        book.core.call(retention.remove_values_without_run, now, strays)
 
 
 def messages(book):
@@ -124,8 +124,8 @@ def test_the_reconciler_removes_what_crashed_and_stalled_processes_have_left(boo
     core = book.core
     shared = SharedObjects(core.connection)
     # A start that crashes before it creates its run, and a worker that stores a value after its run's purge.
-    core.service.call(state_store.store, core.connection, "never", {digest_of(b"early"): b"early"})
-    core.service.call(state_store.store, core.connection, "zombie", {digest_of(b"late"): b"late"})
+    core.call(state_store.store, "never", {digest_of(b"early"): b"early"})
+    core.call(state_store.store, "zombie", {digest_of(b"late"): b"late"})
     core.service.call(shared.release, "zombie")
 
     reconcile(book)

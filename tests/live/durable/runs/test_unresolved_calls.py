@@ -84,7 +84,7 @@ async def test_call_is_listed_until_it_is_resolved_and_nothing_runs_again(book, 
 
     assert alarms(book, metrics) == (0, 0, 0)
     assert (bank, run.status, run.info.warning) == ([7], status, None)
-    assert len(book.core.service.call(unfinished_runs, book.core.connection)) == (route == "conversation")
+    assert len(book.core.call(unfinished_runs)) == (route == "conversation")
     assert "check whether" not in str(agentbook.load(run.export(tmp_path / "run.jsonl")).timeline)
     with pytest.raises(OperationRejected, match="already resolved"):
         run.resolve(item.subject, value="paid")

@@ -71,7 +71,7 @@ def test_a_holder_reads_its_inputs_after_a_disconnect(new_book, monkeypatch):
 def cancel_silently(book, run):
     """Store a cancellation, like a process that dies before it announces that."""
     final = Final(status="cancelled")
-    assert book.core.service.call(storage.change, book.core.connection, run, lambda now: finish(now, final))
+    assert book.core.call(storage.change, run, lambda now: finish(now, final))
 
 
 class Stuck:

@@ -153,7 +153,7 @@ class Adversary(threading.Thread):
             if self._calm.wait(0.1):
                 return
             with contextlib.suppress(*AWAY):
-                now = self._book.core.service.call(newest, self._book.core.connection)
+                now = self._book.core.call(newest)
                 if now >= self._written + records:
                     self._written = now
                     return
@@ -183,11 +183,11 @@ class Adversary(threading.Thread):
                 time.sleep(0.2 + blow.share * 1.5 * self._weather.ack_wait)  # longer than the ack wait, or not
                 member.wake()
             case "duplicate":
-                self._book.core.service.call(duplicate, self._book.core.connection, blow.share)
+                self._book.core.call(duplicate, blow.share)
             case "server":
                 self._strike_server(blow.share)
             case "leader":
-                self._book.core.service.call(step_down, self._book.core.connection, blow.share)
+                self._book.core.call(step_down, blow.share)
             case "partition":
                 self._partition(random.Random(blow.share))
             case "deploy":
@@ -322,7 +322,7 @@ class Adversary(threading.Thread):
         end = time.monotonic() + 60
         while time.monotonic() < end:
             with contextlib.suppress(JournalUnavailable, ServerError, ApiError):
-                if self._book.core.service.call(whole, self._book.core.connection):
+                if self._book.core.call(whole):
                     return
             time.sleep(0.2)
         self._dealt["not whole after a minute"] += 1

@@ -221,7 +221,7 @@ class People:
 
     def _answer(self, run: Run) -> None:
         """Say what the ledger says; that nothing happened, only once whoever may still be at it has had the time."""
-        for each in self._patiently(lambda: self._book.core.service.call(halts, self._book.core.connection, run.id)):
+        for each in self._patiently(lambda: self._book.core.call(halts, run.id)):
             asked = self._asked.setdefault((run.id, each.subject, each.since), time.monotonic())
             certain = time.monotonic() > max(asked, self._times.bad_day) + 2 * self._weather.ack_wait + 4
             name = each.input["name"] if each.name.startswith("send") else each.name.rpartition("/")[2]
@@ -318,7 +318,7 @@ class People:
         for run in map(self._book.get, self.kept):
             if not (report := run.check()) or run.status == "purged":
                 self._report.violated(f"{run.id}, at the end: {run.status}, {report}")
-        left = self._book.core.service.call(tombstones, self._book.core.connection)
+        left = self._book.core.call(tombstones)
         for run in self.purged:
             if left.get(run, 0) > 1:
                 self._report.violated(f"{run}: {left[run]} records came back after its purge")
