@@ -101,7 +101,7 @@ class DeferredCalls:
                 "run_conflict",
             )
 
-    def refuse_to_drop(self, offered: Collection[str]) -> None:
+    def require_approved_tools(self, offered: Collection[str]) -> None:
         """Raise `OperationRejected` if the caller has approved a call that has not started, and whose tool is gone."""
         session = self._session
         if session.requests.last_recorded:

@@ -59,7 +59,7 @@ async def _done_before(journal: JournalPort, effect: Callable[[], Effect | None]
     return None
 
 
-async def refuse_to_drop(journal: JournalPort, key: str, tool: str, why: str = NO_TOOL) -> None:
+async def halt_if_approval_is_dropped(journal: JournalPort, key: str, tool: str, why: str = NO_TOOL) -> None:
     """Halt the run if a call that the code can no longer start is approved, or still waits for its approval.
 
     Otherwise the run would continue without the call, and the approver would believe that it was made.
