@@ -1,7 +1,10 @@
 """Checks the headers of an Arrow IPC stream before pyarrow or Polars reads it.
 
 Both libraries allocate what a header declares, and neither has a limit. The headers are FlatBuffers, whose fields are
-numbered as in Arrow's ``Message.fbs`` and ``Schema.fbs``.
+numbered in the order of their declaration. A union counts twice: first its type, then its value.
+
+- https://github.com/apache/arrow/blob/main/format/Message.fbs
+- https://github.com/apache/arrow/blob/main/format/Schema.fbs
 """
 
 from __future__ import annotations
@@ -13,7 +16,19 @@ from struct import unpack_from
 from typing import NamedTuple
 
 _CONTINUATION = b"\xff\xff\xff\xff"
-_SCHEMA, _DICTIONARY = 1, 2
+_SCHEMA, _DICTIONARY = 1, 2  # the values of `Message.header_type`
+
+_MESSAGE_HEADER_TYPE = 1
+_MESSAGE_HEADER = 2
+_MESSAGE_BODY_LENGTH = 3
+_MESSAGE_CUSTOM_METADATA = 4
+_SCHEMA_FIELDS = 1
+_FIELD_CHILDREN = 5
+_DICTIONARY_DATA = 1
+_BATCH_LENGTH = 0
+_BATCH_NODES = 1
+_BATCH_BUFFERS = 2
+_BATCH_COMPRESSION = 3
 
 
 class _Table(NamedTuple):
@@ -72,7 +87,7 @@ def declared_cells(data: bytes | bytearray) -> int:
         if not metadata:
             return cells
         message = _Table(metadata, unpack_from("<I", metadata)[0])
-        body = message.number(3)
+        body = message.number(_MESSAGE_BODY_LENGTH)
         if stream.tell() + body > len(data):
             raise ValueError("the table is truncated")
         stream.seek(stream.tell() + body)
@@ -80,22 +95,23 @@ def declared_cells(data: bytes | bytearray) -> int:
 
 
 def _cells_of(message: _Table, body: int) -> int:
-    kind = message.number(1, "<B")
-    header = message.table(2)
+    kind = message.number(_MESSAGE_HEADER_TYPE, "<B")
+    header = message.table(_MESSAGE_HEADER)
     if kind == _SCHEMA:
-        surplus = islice(_fields(header, 1), len(message.data), None)
+        surplus = islice(_fields(header, _SCHEMA_FIELDS), len(message.data), None)
         if body or any(surplus):
             raise ValueError("the table's schema is malformed")
         return 0
-    batch = header.table(1) if kind == _DICTIONARY else header
-    if batch.position(3) or message.position(4):  # old versions name the compression in the message's own metadata
+    batch = header.table(_DICTIONARY_DATA) if kind == _DICTIONARY else header
+    # Old versions name the compression in the message's own metadata.
+    if batch.position(_BATCH_COMPRESSION) or message.position(_MESSAGE_CUSTOM_METADATA):
         raise ValueError("the table is compressed, so agentbook did not write it")
-    if sum(length for _, length in batch.pairs(2)) > body:
+    if sum(length for _, length in batch.pairs(_BATCH_BUFFERS)) > body:
         raise ValueError("the table's buffers overlap")
-    return max(batch.number(0), sum(length for length, _ in batch.pairs(1)))
+    return max(batch.number(_BATCH_LENGTH), sum(length for length, _ in batch.pairs(_BATCH_NODES)))
 
 
 def _fields(parent: _Table, children: int) -> Iterator[_Table]:
     for field in parent.tables(children):
         yield field
-        yield from _fields(field, 5)
+        yield from _fields(field, _FIELD_CHILDREN)
