@@ -331,8 +331,11 @@ export class Card {
   showState() {
     const { state, tone, since, recorded } = this.frame;
     const [first, ...more] = state.split(" · ");
-    const ago =
-      recorded && (Date.now() - Date.parse(recorded) < 60_000 ? "just now" : `${age(recorded, Date.now())} ago`);
+    let ago = "";
+    if (recorded) {
+      const isRecent = Date.now() - Date.parse(recorded) < 60_000;
+      ago = isRecent ? "just now" : `${age(recorded, Date.now())} ago`;
+    }
     this.state.className = `ab-state ab-tone-${tone}`;
     this.state.classList.toggle("ab-is-running", this.frame.is_running === true);
     this.state.setAttribute("aria-live", recorded ? "off" : "polite");

@@ -12,8 +12,10 @@ export function formField({ label, text, is_json: isJson, hint, choices }) {
   control.setAttribute("aria-label", label);
   control.value = text;
   const initial = control.value; // a text area normalizes line breaks
-  const changed = () =>
-    control.value === initial ? undefined : isJson ? control.value : JSON.stringify(control.value);
+  const changed = () => {
+    if (control.value === initial) return undefined;
+    return isJson ? control.value : JSON.stringify(control.value);
+  };
   const row = make(
     "label",
     { class: "ab-form-row" },
@@ -35,7 +37,11 @@ export class Forker {
   constructor(position, send) {
     /** @type {ab.Send} */
     this.send = (message, done) => send({ position, tab: this.tab, ...message }, done);
-    const onclick = (event) => event.detail > 1 || (this.form.hidden ? this.open() : this.close());
+    const onclick = (event) => {
+      if (event.detail > 1) return; // the second click of a double click
+      if (this.form.hidden) this.open();
+      else this.close();
+    };
     const labelled = { "aria-label": "Edit and fork", "aria-expanded": "false" };
     this.button = make("button", { type: "button", class: "ab-fork", ...labelled, onclick });
     this.form = make("div", { class: "ab-forking", hidden: true });
@@ -45,9 +51,10 @@ export class Forker {
   // The form edits what the panel shows: the instructions on a request, and the call's outcome on every other tab.
   /** @param {string} tab */
   follow(tab) {
-    const isOtherValue = (tab === "request") !== (this.tab === "request");
+    const wasRequest = this.tab === "request";
+    const isRequest = tab === "request";
     this.tab = tab;
-    if (isOtherValue && !this.form.hidden) this.open();
+    if (isRequest !== wasRequest && !this.form.hidden) this.open();
   }
 
   open() {
@@ -99,7 +106,11 @@ export class Repeater {
   /** @param {string} position @param {ab.Send} send */
   constructor(position, send) {
     this.send = (done) => send({ type: "run_again", position }, done);
-    const onclick = (event) => event.detail > 1 || (this.kind === "effect" ? this.ask() : this.start());
+    const onclick = (event) => {
+      if (event.detail > 1) return; // the second click of a double click
+      if (this.kind === "effect") this.ask();
+      else this.start();
+    };
     this.button = make("button", { type: "button", title: AGAIN_NOTE, hidden: true, onclick }, "Run it again");
     this.form = make("div", { class: "ab-forking", hidden: true });
   }

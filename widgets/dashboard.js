@@ -87,7 +87,8 @@ class Dashboard {
     const descending = this.sorting.by === by ? !this.sorting.descending : NUMBERS.has(name);
     this.sorting = { by, descending };
     this.table.head.querySelector("[aria-sort]")?.removeAttribute("aria-sort");
-    cell.setAttribute("aria-sort", descending === (name === "age") ? "ascending" : "descending");
+    const looksDescending = name === "age" ? !descending : descending; // the latest creation time is the lowest age
+    cell.setAttribute("aria-sort", looksDescending ? "descending" : "ascending");
     this.channel.send({ type: "find", by, descending });
   }
 

@@ -197,10 +197,8 @@ function showCaller(found) {
   document.body.dataset.may = may.join(" ");
   nav.hidden = !caller || Boolean(caller.run);
   who.hidden = !caller;
-  who.firstElementChild.replaceChildren(
-    bdi(caller?.name),
-    may.includes("run") ? "" : may.includes("talk") ? " · may answer" : " · may read",
-  );
+  const limit = may.includes("talk") ? " · may answer" : " · may read";
+  who.firstElementChild.replaceChildren(bdi(caller?.name), may.includes("run") ? "" : limit);
 }
 
 function notice(title, ...parts) {

@@ -68,9 +68,9 @@ async function fetched(path, options, bearer = token.value) {
 /** @param {string} path @param {string} [body] @param {string} [bearer] */
 export async function request(path, body, bearer) {
   try {
-    return await (
-      await fetched(path, { method: body ? "POST" : "GET", body, signal: AbortSignal.timeout(TIMEOUT) }, bearer)
-    ).json();
+    const method = body ? "POST" : "GET";
+    const response = await fetched(path, { method, body, signal: AbortSignal.timeout(TIMEOUT) }, bearer);
+    return await response.json();
   } catch (error) {
     throw error instanceof Problem ? error : unreachable();
   }

@@ -85,7 +85,7 @@ export class StartForm {
     const run = (this.run ??= `${this.agent.value.slice(0, 40)}-${random()}`);
     const ofAgent = this.talks && { conversation: this.conversation.checked, title: titleOf(this.input.value) };
     const fields = { run_id: run, agent: this.agent.value, ...ofAgent };
-    const input = (this.talks ? JSON.stringify : asJson)(this.input.value);
+    const input = this.talks ? JSON.stringify(this.input.value) : asJson(this.input.value);
     this.error.textContent = "";
     try {
       await request("runs", `{"input":${input},${JSON.stringify(fields).slice(1)}`);
