@@ -22,7 +22,6 @@ from agentbook.book.reading.stuck_runs import why_stuck
 from agentbook.book.runtime.code_loading import load_source
 from agentbook.cli.app import app
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.engine import Engine
 
 PLACEHOLDERS = {"VALUE": "blue", "TEXT": "Go on.", "N": "10", "FILE": "stuck_desk.py"}
 
@@ -95,7 +94,6 @@ def test_the_advised_command_continues_the_run(book, provoke, kinds):
 
 
 def test_the_advised_command_recovers_the_run_of_a_dead_worker(new_book, tmp_path, monkeypatch):
-    monkeypatch.setitem(Engine.__init__.__kwdefaults__, "reconcile_every", NEVER)
     monkeypatch.setenv("LEDGER", str(tmp_path / "ledger"))
     book = new_book(ack_wait=NEVER)
     with crashlab.holder(held.agent, settings=book.settings, start="r", input="hi") as child:

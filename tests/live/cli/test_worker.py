@@ -18,7 +18,6 @@ from agentbook.book.run import snapshot_of
 from agentbook.book.runtime.code_loading import load_source
 from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.journal.records import Claim
-from agentbook.durable.runs.engine import Engine
 from agentbook.jetstream.client.streams import HISTORY, TASKS
 
 SOURCE = textwrap.dedent("""
@@ -134,8 +133,7 @@ def test_sigterm_drains_the_turn_in_flight(book, folder, start):
     assert {claim.delivery for claim in claims(run)} == {1}
 
 
-def test_second_signal_releases_the_turn_to_another_worker(new_book, folder, start, monkeypatch):
-    monkeypatch.setitem(Engine.__init__.__kwdefaults__, "reconcile_every", NEVER)
+def test_second_signal_releases_the_turn_to_another_worker(new_book, folder, start):
     book = new_book(ack_wait=NEVER)
     (folder / "agents_under_test.py").write_text(SOURCE)
     run = begin(book, folder, "clerk", "hi")
