@@ -74,7 +74,7 @@ def refuse_override(action: str) -> None:
 
 
 def not_an_agent(value: object, variable: str | None = None, *, otherwise: str = "") -> str:
-    """Say what a value is that was given as an agent, and what to do. Its `repr` is not shown, as it may hold a key.
+    """Return the error text for a value that is not an agent. It omits the `repr`, which may contain an API key.
 
     Args:
         variable: the name under which the user has given it, if that is known.

@@ -29,7 +29,7 @@ _QUEUING_SECONDS = 2.0
 
 
 class Timing(NamedTuple):
-    """The seconds at which a cell was sent, by the front end's clock if it says so, and started, by the kernel's."""
+    """When a cell was sent (front end's clock, if reported) and when it started (kernel's clock), in seconds."""
 
     sent: float | None = None
     started: float = 0.0

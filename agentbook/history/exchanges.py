@@ -40,7 +40,7 @@ def by_message(calls: Iterable[Call]) -> Exchanges:
 
 
 def counterpart(message: str, own: Exchanges, other: Exchanges) -> str | None:
-    """Return the message of another try that stands for one of `own`: the same one, or else the one in its place."""
+    """Find a message of `own` in another try. If `other` lacks it, return the message at the same index."""
     if message in other:
         return message
     return dict(zip(own, other, strict=False)).get(message)

@@ -179,7 +179,7 @@ def _last_failures(moments: list[Moment]) -> Iterator[Moment]:
 
 
 def _handovers(history: History) -> Iterator[Moment]:
-    """Yield those of the root. A sub-agent is claimed under its parent's claim, so its own only repeat them."""
+    """Yield the root run's handovers. Those of a sub-agent would repeat them, as its claims follow its parent's."""
     for handover in [*history.handovers, *history.reclaims]:
         yield from _handover_moment(history, handover, None)
 

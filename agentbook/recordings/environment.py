@@ -39,7 +39,7 @@ _filled: list[str] = []
 
 
 def fill() -> None:
-    """Set those of `OFFLINE` that have no value. An empty one is what GitHub gives a job for a withheld secret."""
+    """Set each variable of `OFFLINE` that is unset or empty. GitHub passes a withheld secret as an empty string."""
     for name, value in OFFLINE.items():
         # Google's client would prefer the placeholder to the key under its other name, with a warning.
         has_alias = name == "GOOGLE_API_KEY" and os.environ.get("GEMINI_API_KEY")

@@ -154,7 +154,7 @@ class _Comparison:
     def _changed_course(
         self, run: LoadedRun, turn: _RecordedTurn, dry_run: DryRun, written: Record | None
     ) -> _Drift | None:
-        """Compare what the replay has done after the recorded calls with what the run did."""
+        """Compare how the replayed turn ended with how the recorded turn ended."""
         failure = _failure(written)
         if failure:
             kind = failure.partition(":")[0]

@@ -255,7 +255,7 @@ def _with_reason(status: Mark, call: Call, origin: Origin) -> Mark:
 
 
 def _why_repeated(execution: Execution) -> str:
-    """Say why an unsafe call could start again, so that nobody takes its rows for two effects."""
+    """Explain why an unsafe call was allowed to start again. Otherwise its two rows would look like two effects."""
     before = execution.call.executions[execution.number - 2].events[-1]
     return {"did_not_happen": " (it had not happened)", "failed": " (it had failed)"}.get(before.kind, "")
 

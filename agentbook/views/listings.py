@@ -165,7 +165,7 @@ def _output(call: Call) -> str:
 
 
 def error_of(call: Call) -> str | None:
-    """Return the error of a failed call, without what its output, its remark and the line of its changes say."""
+    """Return a failed call's error. Omit the parts that are shown elsewhere: its output, remark and changes."""
     end = call.end
     if end is None or end.error is None or end.kind == "interrupted" or call.is_denied:
         return None

@@ -79,7 +79,7 @@ def _repeated(calls: Sequence[ProviderCall]) -> str:
 
 
 def phrase(call: ProviderCall, limit: int = 60) -> str:
-    """Say what a provider's tool did: ``searched the web for “rain”``. `limit` applies to what it quotes."""
+    """Describe the call of a provider's tool: ``searched the web for “rain”``. `limit` shortens the quoted text."""
     queries = _strings(call.input, "query") or _strings(call.input, "queries")
     addresses = _strings(call.input, "url", "urls")
     if call.name in _VERBS and queries:
@@ -239,7 +239,7 @@ def _more(count: int) -> str:
 
 
 class Sourced(NamedTuple):
-    """A reply's text with a mark for each citation, and the sources that it cites, or else those that were found."""
+    """A reply's text with citation marks, and its sources. If it cites none, these are all the sources found."""
 
     text: str
     sources: tuple[Source, ...]

@@ -81,7 +81,7 @@ def _record(row: BatchRow, before: BatchRow) -> dict[str, object]:
 
 
 def kind_of(value: object) -> str | None:
-    """Return ``table`` or ``report`` for what may be the result of a batch, without importing its library."""
+    """Return ``table`` for a DataFrame and ``report`` for an EvaluationReport, without importing their libraries."""
     if isinstance(value, loaded_class("pandas", "DataFrame")):
         return "table"
     if isinstance(value, loaded_class("pydantic_evals.reporting", "EvaluationReport")):

@@ -228,7 +228,7 @@ class _NewFork:
         return existing is None
 
     async def _keep_state(self, run: str, frozen: Original) -> None:
-        """Let the fork own the variables and files that it may copy, so that its original may be purged."""
+        """Make the fork an owner of the variables and files that it may copy, so that they outlive the original."""
         connection = self._core.connection
         initial_state = self._was.initial_state
         values = frozen.stored_values()

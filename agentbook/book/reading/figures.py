@@ -1,4 +1,4 @@
-"""What a list of runs must read from their journals. It is derived as on a run's card, so that the two agree.
+"""The figures that a list of runs reads from their journals. A run's card derives them in the same way.
 
 A snapshot counts commits, of which another library's agent writes one for a whole answer. It does not say what a
 rollback has left either. So a list reads the journals of the rows that it shows, and of no others.

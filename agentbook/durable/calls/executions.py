@@ -93,7 +93,7 @@ def returned_under(claims: Container[str]) -> list[str]:
 
 
 def learn_returned(ids: Iterable[str]) -> None:
-    """Remember what a fenced process has announced, so that `ask_about` still knows it once that process is gone."""
+    """Remember the calls that a fenced process reports as returned, so that `ask_about` can answer after it exits."""
     _returned.update(ids)
 
 

@@ -140,7 +140,7 @@ def _unseen_if_late(item: EarlierCall, root: Fold) -> EarlierCall:
 
 
 def known_outcome(fold: Fold, key: str) -> KnownOutcome | None:
-    """Return what a journal knows now about one of its earlier calls, or None if that settles nothing."""
+    """Return whether the earlier call with this key has happened, or None if the journal cannot tell."""
     newest = {call.key: call for call in started_calls(fold)}
     call = newest.get(key) or fold.facts.by_key(key)
     if call is None:

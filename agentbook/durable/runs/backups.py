@@ -290,7 +290,7 @@ async def finish_restore(connection: Connection, contents: Contents) -> list[str
 
 
 async def _drop_after_cut(connection: Connection, contents: Contents) -> None:
-    """Delete what each run wrote after its cut: its records, and the ledger's entries, which refer to those."""
+    """Delete the records that each run wrote after its cut, and the ledger entries that refer to those records."""
     names = connection.names
     for subject, writer_of in ((names.journal("*", "*"), _run_of_record), (names.once("*"), _run_of_entry)):
         seq = contents.upto

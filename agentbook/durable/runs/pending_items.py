@@ -245,7 +245,7 @@ class Waiting:
 
     @property
     def repeats_original(self) -> bool:
-        """True for a copy for which its run does not wait. Alarms report only its `original`."""
+        """True for a copied unknown call that does not block its run. Alarms report only the `original`."""
         return self.kind == "unknown" and bool(self.original)
 
     @property

@@ -32,7 +32,7 @@ _CHUNKS_AT_ONCE = 4
 """How many chunks of large objects are in flight. Records of other runs wait behind them."""
 
 _PAGE = 2**20
-"""The bytes of one read. The server drops a client for which it has to buffer 64 MB, and `AT_ONCE` reads add up."""
+"""The size of one read. `AT_ONCE` reads run together, and the server drops a client once it buffers 64 MB for it."""
 
 _DIGESTS_PER_MESSAGE = 1000
 _DELETED_SINGLY = 32

@@ -580,7 +580,7 @@ def _readable(value: object, depth: int = 0) -> str:
 
 
 def _remark(row: BatchRow, replaced: BatchRow | None, cells: Sequence[_Cell]) -> str:
-    """Return a row's error, or what the cells of its output cannot say about the result that it has `replaced`."""
+    """Return a row's error, or else a difference from the `replaced` row that the output cells do not show."""
     if row.error:
         return gist(row.error, 200)
     if replaced is None:

@@ -65,7 +65,7 @@ def answer_in(message: Mapping[str, object]) -> str:
 
 
 def _label(answer: PermittedAnswer, form: Form | None) -> str:
-    """Return a button's text. One that acts at once carries its warning, and any other has that in its form."""
+    """Return a button's text. If the button opens a form, the form shows the warning instead."""
     label = visible(answer.label, 200)
     if form is not None:
         return f"{label}…"

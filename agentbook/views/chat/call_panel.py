@@ -221,7 +221,7 @@ class Panel:
 
 
 def _labeled(call: Call, limits: DisplayLimits) -> str:
-    """Render the outcome of a call that has only one of its executions, under that one's number."""
+    """Render one execution of a repeated call: a label such as ``Execution 1 of 2``, and then its outcome."""
     execution = call.executions[0]
     unreplayed: list[Origin] = [origin for origin in call.origins.values() if origin != "from the journal"]
     status = describe(call, unreplayed[-1] if unreplayed else None).status

@@ -73,7 +73,7 @@ class InFlight:
 
 @dataclass(slots=True)
 class _Text:
-    """The text of one stream, which has no gap between the offsets `whole_from` and `reached`."""
+    """The text of one stream. Chunks may be lost, so it is complete only from offset `whole_from` to `reached`."""
 
     of: Preview
     text: str = ""
@@ -81,7 +81,7 @@ class _Text:
     reached: int = 0
 
     def add(self, chunk: Preview) -> bool:
-        """Return whether the chunk has changed the text."""
+        """Add a chunk, and return whether the text has changed."""
         end = chunk.at + len(chunk.text)
         if chunk.kind == "calls" and end > self.reached:
             self.text = chunk.text
@@ -105,13 +105,13 @@ class _Text:
 
 @dataclass(slots=True)
 class _CallStreams:
-    """The streams of one call, of which the last has grown last."""
+    """The streams of one call. The stream that grew most recently comes last, and shows what the call is doing."""
 
     streams: dict[PreviewKind, _Text] = field(default_factory=dict[PreviewKind, _Text])
     step_position: str = ""
 
     def add(self, chunk: Preview) -> bool:
-        """Return whether the chunk has changed the call."""
+        """Add a chunk to its stream, and return whether the call has changed."""
         stream = self.streams.get(chunk.kind)
         if stream is None or (stream.of.holder, stream.of.request) != (chunk.holder, chunk.request):
             stream = self.streams[chunk.kind] = _Text(chunk)

@@ -72,7 +72,7 @@ class EarlierRun:
 
 
 LeftOut = Mapping[str, Sequence[tuple[str, Intervention]]]
-"""What a run lacks, after the name of the run that had it. It has a key for each of the run's messages, in order."""
+"""For each of a run's messages, in order: the interventions that the run lacks, each with its source run's name."""
 
 
 def interventions_in(history: History) -> Iterator[Intervention]:

@@ -142,7 +142,7 @@ def _without_ordinary_requests(items: Sequence[Item]) -> list[Item]:
 
 
 def _has_parallel_chains(tasks: Item) -> bool:
-    """Return True if there are several tasks, of which one has made several calls."""
+    """Return True if there are several tasks, and at least one has made more than one call."""
     return 1 < len(tasks.chains) < len(tasks.members)
 
 

@@ -72,7 +72,7 @@ class FanOut:
     _name = ""
 
     def name_after(self, call: str) -> str:
-        """Return the fan-out's name, which is that of the first call that one of its tasks has made."""
+        """Name the fan-out after `call`, unless an earlier call has named it. Return the name."""
         self._name = self._name or call
         return self._name
 
