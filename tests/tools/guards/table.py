@@ -276,7 +276,8 @@ GUARDS = (
     Guard(
         "replay: results arrive in the order of the journal",
         "durable/calls/replay/code_execution.py",
-        "        if self.alone and (self._cell is None or self._cell.all_known or not self.order.has_earlier(seq)):\n",
+        "        if self.alone and (self._block_tasks is None or self._block_tasks.all_known"
+        " or not self.order.has_earlier(seq)):\n",
         "        if True:\n",
         "live/durable/calls/test_plain_python.py::test_a_race_in_a_cell_has_the_same_winner_in_every_rerun",
     ),
