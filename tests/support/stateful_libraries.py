@@ -1,9 +1,9 @@
 """Agents of other libraries whose tools keep notes in the run's state.
 
-The user's message is the model's plan: ``note:a+note:b recall:`` is a reply with two calls, and then one with one. The
-answer lists the results of the last reply's calls.
+The user's message tells the model which calls to make (`plan`). The answer lists the results of the last reply's calls.
 """
 
+import json
 import os
 from functools import cache
 
@@ -57,21 +57,27 @@ def pay(text: str) -> str:
 TOOLS = [note, recall, look, pay]
 
 
-def _planned(plan: str, replies: int) -> list[list[str]]:
-    """Return the name and text of each call in the next reply."""
-    remaining = plan.split()[replies:]
-    return [call.split(":", 1) for call in remaining[0].split("+")] if remaining else []
+def plan(*replies: list[ToolCall]) -> str:
+    """Return the message for which the model makes these calls, one list in each reply."""
+    return json.dumps([[(call.name, call.input) for call in reply] for reply in replies])
 
 
-def _arguments(name: str, text: str) -> dict[str, str]:
-    return {"code" if name == "python" else "text": text}
+def python_plan(*cells: str) -> str:
+    """Return the message for which the model calls the Python tool, once in each reply."""
+    return plan(*([ToolCall("python", {"code": code})] for code in cells))
+
+
+def next_calls(message: str, replies: int) -> list[ToolCall]:
+    """Return the calls that a `plan` has for the model, after that number of replies."""
+    remaining = json.loads(message)[replies:]
+    return [ToolCall(name, arguments) for name, arguments in remaining[0]] if remaining else []
 
 
 def pydantic_agent(tools=TOOLS, **options):
     def reply(messages, _):
         asked = max(n for n, message in enumerate(messages) if message.parts[-1].part_kind == "user-prompt")
-        calls = _planned(messages[asked].parts[-1].content, len(messages[asked:]) // 2)
-        parts = [pydantic_ai.ToolCallPart(name, _arguments(name, text)) for name, text in calls]
+        calls = next_calls(messages[asked].parts[-1].content, len(messages[asked:]) // 2)
+        parts = [pydantic_ai.ToolCallPart(call.name, call.input) for call in calls]
         answer = pydantic_ai.TextPart("; ".join(str(part.content) for part in messages[-1].parts))
         return pydantic_ai.ModelResponse(parts or [answer])
 
@@ -84,22 +90,22 @@ def _server():
         messages = body["messages"]
         asked = max(n for n, message in enumerate(messages) if message["role"] == "user")
         replies = [n for n, message in enumerate(messages) if n > asked and message["role"] == "assistant"]
-        calls = _planned(messages[asked]["content"], len(replies))
+        calls = next_calls(messages[asked]["content"], len(replies))
         if calls:
-            return Answer(calls=tuple(Call(name, _arguments(name, text)) for name, text in calls))
+            return Answer(calls=tuple(Call(call.name, call.input) for call in calls))
         return Answer("; ".join(message["content"] for message in messages[replies[-1] + 1 :]))
 
     return ModelServer(respond)
 
 
-def ask_openai(plan, tools=None, messages=None):
+def ask_openai(message, tools=None, messages=None):
     """Run a loop on OpenAI's client, which makes the calls of a reply in a thread pool."""
-    return openai_loop(plan, Setup(tools or journaled_tools(TOOLS), _server().url), messages)
+    return openai_loop(message, Setup(tools or journaled_tools(TOOLS), _server().url), messages)
 
 
 def function_agent(tools=TOOLS, **options):
-    def clerk(plan, history):
-        history.append(plan)
-        return ask_openai(plan, journaled_tools(tools))
+    def clerk(message, history):
+        history.append(message)
+        return ask_openai(message, journaled_tools(tools))
 
     return FunctionAgent(clerk, **options)

@@ -13,7 +13,7 @@ from support.deadlines import DEADLINE
 from support.delegation import delegating
 from support.planned_agents import gates, log, logged
 from support.processes import environment, python, wait_until
-from support.stateful_libraries import ask_openai, function_agent, look, note, pydantic_agent, recall
+from support.stateful_libraries import ask_openai, function_agent, look, note, plan, pydantic_agent, python_plan, recall
 
 from agentbook import (
     Agent,
@@ -31,6 +31,14 @@ from agentbook import (
 from agentbook.adapters.any_library import matching
 from agentbook.adapters.any_library.context import open_blocks
 
+NOTE_A = ToolCall("note", {"text": "a"})
+NOTE_B = ToolCall("note", {"text": "b"})
+NOTE_C = ToolCall("note", {"text": "c"})
+FAILING_NOTE = ToolCall("note", {"text": "bad"})
+RECALL = ToolCall("recall", {"text": ""})
+LOOK = ToolCall("look", {"text": "x"})
+PAY = ToolCall("pay", {"text": "1"})
+
 both = pytest.mark.parametrize("make", [pydantic_agent, function_agent])
 
 
@@ -42,14 +50,14 @@ def book(new_book):
         gate.set()
 
 
-def durably(agent, plan, *run_id, **options):
-    return asyncio.run(agent.run(plan, capabilities=[Durable(*run_id, **options)])).output
+def durably(agent, message, *run_id, **options):
+    return asyncio.run(agent.run(message, capabilities=[Durable(*run_id, **options)])).output
 
 
 @both
 def test_calls_take_turns_beside_other_calls_and_an_error_changes_nothing(book, make):
     gates["a"] = threading.Event()
-    run = book.start(make(), "note:a+note:bad+note:b+look:x recall:", state={"notes": ["start"]})
+    run = book.start(make(), plan([NOTE_A, FAILING_NOTE, NOTE_B, LOOK], [RECALL]), state={"notes": ["start"]})
 
     wait_until(lambda: logged("look") and logged("note"))
     assert logged("note") == ["note a"]
@@ -61,13 +69,14 @@ def test_calls_take_turns_beside_other_calls_and_an_error_changes_nothing(book, 
 
 @both
 def test_a_kill_inside_a_change_rolls_it_back(book, settings, make):
-    start = f"agents.{make.__name__}(), 'note:a+note:b recall:', run_id='r', state={{'notes': []}}"
+    message = plan([NOTE_A, NOTE_B], [RECALL])
+    start = f"agents.{make.__name__}(), {message!r}, run_id='r', state={{'notes': []}}"
     code = f"import agentbook, support.stateful_libraries as agents; agentbook.open().start({start}).wait()"
     env = environment(settings) | {"DIE_AT_NOTE": "b", "PYTHONPATH": os.pathsep.join(sys.path)}
     with python(code, env=env) as killed:
         assert killed.wait(DEADLINE) in (9, -9)
 
-    run = book.start(make(), "note:a+note:b recall:", run_id="r", state={"notes": []})
+    run = book.start(make(), message, run_id="r", state={"notes": []})
 
     assert run.wait(DEADLINE) == "a b"
     assert log == ["note b", "recall"]
@@ -75,23 +84,23 @@ def test_a_kill_inside_a_change_rolls_it_back(book, settings, make):
 
 @both
 def test_a_fork_and_a_try_copy_only_the_calls_that_start_from_an_equal_state(book, make):
-    def ask(plan):
+    def ask(message):
         log.clear()
-        return book.start(make(), plan, cell="ask")
+        return book.start(make(), message, cell="ask")
 
-    run = ask("note:a+note:b recall:")
+    run = ask(plan([NOTE_A, NOTE_B], [RECALL]))
     assert run.wait(DEADLINE) == "a b"
     first = next(call for call in run.calls() if call.name == "note")
     log.clear()
 
     assert run.fork(at=first.position, value="edited").wait(DEADLINE) == "a b"
     assert log == []
-    assert ask("note:c+note:b recall:").wait(DEADLINE) == "c b"
+    assert ask(plan([NOTE_C, NOTE_B], [RECALL])).wait(DEADLINE) == "c b"
 
 
 def test_a_try_finds_an_approved_call_behind_an_earlier_call_of_its_reply(book):
     agent = pydantic_agent([pydantic_ai.Tool(each, requires_approval=True) for each in (note, recall)])
-    run = book.start(agent, "note:a+recall:", run_id="r")
+    run = book.start(agent, plan([NOTE_A, RECALL]), run_id="r")
     wait_until(lambda: len(run.pending()) == 2)
     for item in run.pending():
         run.approve(item.subject)
@@ -106,7 +115,7 @@ def test_a_try_finds_an_approved_call_behind_an_earlier_call_of_its_reply(book):
 
 @both
 def test_a_call_waits_for_the_decision_about_an_earlier_one(book, make):
-    run = book.start(make([note.with_options(approve=True), recall]), "note:a+note:b+recall:")
+    run = book.start(make([note.with_options(approve=True), recall]), plan([NOTE_A, NOTE_B, RECALL]))
 
     run.deny(run.pending(DEADLINE)[0].subject)
     wait_until(lambda: ["'b'" in item.prompt or '"b"' in item.prompt for item in run.pending()] == [True])
@@ -118,7 +127,7 @@ def test_a_call_waits_for_the_decision_about_an_earlier_one(book, make):
 
 @pytest.mark.parametrize("make", [pydantic_agent, functools.partial(function_agent, uses_state=True)])
 def test_a_sub_agent_starts_from_its_parents_state_and_returns_its_changes(book, make):
-    script = [ToolCall("clerk", {"input": "note:a"}), "Done."]
+    script = [ToolCall("clerk", {"input": plan([NOTE_A])}), "Done."]
     boss = Agent("boss", model=ScriptedModel(script), tools=[sub_agent("clerk", "Takes notes.", make())])
 
     run = book.start(boss, "go", state={"notes": ["start"]})
@@ -127,7 +136,7 @@ def test_a_sub_agent_starts_from_its_parents_state_and_returns_its_changes(book,
 
 
 def test_a_sub_agent_that_does_not_declare_the_state_is_refused(book):
-    script = [ToolCall("clerk", {"input": "note:a"}), "Done."]
+    script = [ToolCall("clerk", {"input": plan([NOTE_A])}), "Done."]
     boss = Agent("boss", model=ScriptedModel(script), tools=[sub_agent("clerk", "Takes notes.", function_agent())])
 
     with pytest.raises(RunHalted, match="uses_state=True"):
@@ -137,10 +146,10 @@ def test_a_sub_agent_that_does_not_declare_the_state_is_refused(book):
 
 @both
 def test_a_conversation_keeps_its_state(book, make):
-    run = book.start(make(), "note:a", conversation=True)
+    run = book.start(make(), plan([NOTE_A]), conversation=True)
     run.wait(DEADLINE)
 
-    run.follow_up("note:b recall:")
+    run.follow_up(plan([NOTE_B], [RECALL]))
 
     wait_until(lambda: logged("recall"))
     assert run.wait(DEADLINE) == "a b"
@@ -154,7 +163,8 @@ def test_a_call_that_asks_for_an_approval_itself_changes_nothing_until_it_return
         return "noted"
 
     tools = [pydantic_ai.Tool(careful, metadata={"agentbook": {"state_only": True}}), recall]
-    run = book.start(pydantic_agent(tools), "careful:a recall:", state={"notes": []})
+    message = plan([ToolCall("careful", {"text": "a"})], [RECALL])
+    run = book.start(pydantic_agent(tools), message, state={"notes": []})
 
     run.approve(run.pending(DEADLINE)[0].subject)
 
@@ -170,12 +180,12 @@ def test_a_discarded_reply_leaves_no_changes(book):
 
     agent = pydantic_agent(capabilities=[pydantic_ai.capabilities.Hooks(after_tool_execute=fail_once)])
     with pytest.raises(ValueError, match="a hook"):
-        durably(agent, "note:a recall:", "r", state={"notes": ["start"]})
+        durably(agent, plan([NOTE_A], [RECALL]), "r", state={"notes": ["start"]})
 
-    assert durably(agent, "note:a recall:", "r") == "start a"
+    assert durably(agent, plan([NOTE_A], [RECALL]), "r") == "start a"
     assert logged("note") == ["note a", "note a"]
     with pytest.warns(AgentbookWarning, match="does not use your changed notes"):
-        assert durably(agent, "note:a recall:", "r", state={"notes": []}) == "start a"
+        assert durably(agent, plan([NOTE_A], [RECALL]), "r", state={"notes": []}) == "start a"
     assert book.get("r").state["notes"] == ["start", "a"]
 
 
@@ -197,40 +207,41 @@ def test_calls_run_by_position_whatever_their_arrival_even_if_one_is_never_made(
         return open_blocks[-1].journal._turns.made[-1]
 
     with journaled("late"):
-        assert ask_openai("note:a+note:b recall:", [late, recall_]) == "a b"
+        assert ask_openai(plan([NOTE_A, NOTE_B], [RECALL]), [late, recall_]) == "a b"
     monkeypatch.setattr(matching, "CATCH_UP_SECONDS", 0.05)
+    never_made = ToolCall("note", {"text": "never"})
     with pytest.warns(AgentbookWarning, match="did not come from"), journaled("never"):
-        assert ask_openai("note:never+note:b recall:", [late, recall_]) == "b"
+        assert ask_openai(plan([never_made, NOTE_B], [RECALL]), [late, recall_]) == "b"
 
 
 def test_a_block_with_earlier_messages_starts_from_the_state_that_they_have_left(book):
-    def cell(plan, messages):
+    def cell(message, earlier):
         with journaled("r"):
-            return ask_openai(plan, messages=messages)
+            return ask_openai(message, messages=earlier)
 
     history = []
-    cell("note:a", history)
+    cell(plan([NOTE_A]), history)
 
-    assert cell("note:b recall:", [*history]) == "a b"
-    assert cell("note:c recall:", [*history]) == "a c"
+    assert cell(plan([NOTE_B], [RECALL]), [*history]) == "a b"
+    assert cell(plan([NOTE_C], [RECALL]), [*history]) == "a c"
 
 
 def test_an_unsafe_call_is_not_repeated_for_changed_values(book):
     with journaled("r", state={"notes": ["x"]}):
-        ask_openai("pay:1")
+        ask_openai(plan([PAY]))
 
     with pytest.warns(AgentbookWarning, match="come from the old ones"), journaled("r", state={"notes": ["y"]}):
-        ask_openai("pay:1")
+        ask_openai(plan([PAY]))
     assert log == ["pay 1"]
 
 
 def test_the_fork_of_a_block_inherits_its_initial_values(book):
     with journaled("r", state={"notes": ["x"]}):
-        ask_openai("note:a recall:")
+        ask_openai(plan([NOTE_A], [RECALL]))
     fork = book.get("r").fork(at="2.1")
 
     with journaled(fork.id):
-        assert ask_openai("note:a recall:") == "x a"
+        assert ask_openai(plan([NOTE_A], [RECALL])) == "x a"
 
 
 def test_an_agent_without_a_run_of_its_own_is_refused_before_its_first_request(book):
@@ -241,13 +252,13 @@ def test_an_agent_without_a_run_of_its_own_is_refused_before_its_first_request(b
 
     async def loop():
         async with journaled():
-            await asyncio.to_thread(ask_openai, "look:x note:a")
+            await asyncio.to_thread(ask_openai, plan([LOOK], [NOTE_A]))
 
-    for agent in (loop, lambda: pydantic_agent().run("look:x note:a", capabilities=[Durable()])):
+    for agent in (loop, lambda: pydantic_agent().run(plan([LOOK], [NOTE_A]), capabilities=[Durable()])):
         assert "uses the run's state" in error_in_tool(agent)
     unjournaled = pydantic_ai.Tool(note.function, durable=False, metadata={"agentbook": {"state_only": True}})
     with pytest.raises(ConfigError, match="only a journaled call"):
-        durably(pydantic_agent([look, unjournaled]), "look:x note:a", "r")
+        durably(pydantic_agent([look, unjournaled]), plan([LOOK], [NOTE_A]), "r")
     with pytest.raises(ConfigError, match="only a journaled call"):
         journaled_tools([note])[0]("a")
     assert log == []
@@ -255,8 +266,9 @@ def test_an_agent_without_a_run_of_its_own_is_refused_before_its_first_request(b
 
 @both
 def test_the_python_tool_has_its_variables_and_its_approval_and_reports_errors(book, make):
-    plan = "python:notes.append('a') python:notes.append('b');1/0+recall:"
-    run = book.start(make([python_tool(notes=["x"]), recall]), plan)
+    succeeds = ToolCall("python", {"code": "notes.append('a')"})
+    fails = ToolCall("python", {"code": "notes.append('b'); 1 / 0"})
+    run = book.start(make([python_tool(notes=["x"]), recall]), plan([succeeds], [fails, RECALL]))
 
     for number in (1, 2):
         wait_until(lambda number=number: [f"python-{number}" in item.subject for item in run.pending()] == [True])
@@ -271,7 +283,8 @@ def test_the_python_tool_has_its_variables_and_its_approval_and_reports_errors(b
 def test_the_python_tool_of_a_block_starts_with_its_present_variables(book):
     def cell(*notes):
         with journaled("r"):
-            return ask_openai("python:len(notes)", journaled_tools([python_tool(notes=list(notes), approve=False)]))
+            tools = journaled_tools([python_tool(notes=list(notes), approve=False)])
+            return ask_openai(python_plan("len(notes)"), tools)
 
     assert [cell("a"), cell("a", "b")] == ["1", "2"]
-    assert durably(pydantic_agent([python_tool(notes=["a"], approve=False)]), "python:notes", "other") == "['a']"
+    assert durably(pydantic_agent([python_tool(notes=["a"], approve=False)]), python_plan("notes"), "other") == "['a']"

@@ -8,7 +8,7 @@ from support.code_agents import coder, pydantic_coder
 from support.deadlines import DEADLINE
 from support.planned_agents import logged
 from support.processes import wait_until
-from support.stateful_libraries import ask_openai
+from support.stateful_libraries import ask_openai, python_plan
 
 from agentbook import OperationRejected, journaled, journaled_tools, python_tool
 from agentbook.durable.journal.check import check
@@ -103,19 +103,19 @@ def test_a_try_and_a_fork_ask_again(book, agent):
 
 @pytest.mark.rule("code-permission")
 def test_an_edited_block_asks_again(book):
-    def cell(plan):
+    def cell(message):
         with journaled("r"):
-            return ask_openai(plan, journaled_tools([python_tool()]))
+            return ask_openai(message, journaled_tools([python_tool()]))
 
-    def allow(plan):
+    def allow(*codes):
         with ThreadPoolExecutor() as pool:
-            answer = pool.submit(cell, plan)
+            answer = pool.submit(cell, python_plan(*codes))
             wait_until(lambda: answer.done() or book.pending())
             pending = book.pending()
             for item in pending:
                 book.get("r").approve(item.subject, for_run=True)
             return len(pending), answer.result(DEADLINE)
 
-    assert allow("python:1 python:2") == (1, "2")
-    assert allow("python:1 python:2") == (0, "2")
-    assert allow("python:1 python:3 python:4") == (1, "4")
+    assert allow("1", "2") == (1, "2")
+    assert allow("1", "2") == (0, "2")
+    assert allow("1", "3", "4") == (1, "4")

@@ -10,7 +10,7 @@ from support import planned_agents
 from support.deadlines import DEADLINE
 from support.planned_agents import log, logged, planned_agent
 from support.stateful_agents import stored_bytes
-from support.stateful_libraries import function_agent, pydantic_agent
+from support.stateful_libraries import function_agent, next_calls, pydantic_agent, python_plan
 
 from agentbook import Agent, ToolCall, python_tool, tool
 from agentbook.base import failpoints
@@ -37,10 +37,7 @@ def analyst(*plan, helper=None, **options):
 
 def coder(tools):
     async def model(request):
-        steps = request.messages[0].content.split()
-        if request.replies == len(steps):
-            return request.messages[-1].output
-        return ToolCall("python", {"code": steps[request.replies].removeprefix("python:")})
+        return next_calls(request.messages[0].content, request.replies) or request.messages[-1].output
 
     return Agent("coder", model=model, tools=tools)
 
@@ -100,9 +97,9 @@ def test_only_the_last_tries_keep_their_variables(book, new_book, tmp_path):
 @pytest.mark.parametrize("make", [coder, pydantic_agent, function_agent])
 def test_an_undo_executes_only_dropped_code_again_and_keeps_its_recorded_result(book, new_book, make):
     def plan(seed):
-        imports = "python:time,random=map(__import__,['time','random'])"
-        work = "time.sleep(0.05);print(time.time())"
-        return f"{imports};table=random.Random('{seed}').randbytes({SIZE});{work} python:len(table)"
+        imports = "import random, time"
+        work = "time.sleep(0.05); print(time.time())"
+        return python_plan(f"{imports}; table = random.Random('{seed}').randbytes({SIZE}); {work}", "len(table)")
 
     def executed(run):
         return [call.position for call in run.calls() if call.kind in ("model", "tool") and not call.is_copied]
@@ -121,7 +118,7 @@ def test_an_undo_executes_only_dropped_code_again_and_keeps_its_recorded_result(
 @pytest.mark.parametrize("make", [coder, pydantic_agent])
 @pytest.mark.parametrize("is_edited", [False, True])
 def test_dropped_code_needs_its_approval_again(book, make, is_edited):
-    plans = [f"python:table=b'{text}'*{SIZE};print(__import__('time').time())" for text in "abcd"]
+    plans = [python_plan(f"table=b'{text}'*{SIZE};print(__import__('time').time())") for text in "abcd"]
     agent = make([python_tool()])
     first = tried(book, agent, plans[0], approves=True)
     tried(book, agent, *plans[1:], approves=True)

@@ -11,7 +11,7 @@ from support.code_agents import coder, pydantic_coder
 from support.deadlines import DEADLINE
 from support.planned_agents import logged, planned_agent
 from support.processes import wait_until
-from support.stateful_libraries import ask_openai, pydantic_agent
+from support.stateful_libraries import ask_openai, next_calls, pydantic_agent, python_plan
 from typer.testing import CliRunner
 
 import agentbook
@@ -180,9 +180,7 @@ def test_a_sub_agent_in_a_copy_uses_the_approvals_of_its_user(folders):
 def analyst(**options):
     async def model(request):
         last = request.messages[-1]
-        return (
-            last.output if last.role == "tool" else ToolCall("python", {"code": last.content.removeprefix("python:")})
-        )
+        return last.output if last.role == "tool" else next_calls(last.content, 0)
 
     return Agent("analyst", model=model, tools=[python_tool(**options)])
 
@@ -206,10 +204,10 @@ def outcome(run):
 )
 def test_stored_code_waits_for_trust_and_is_not_lost(folders, make, define, use):
     agent = make(approve=False)
-    chat(folders.open("theirs"), agent, f"python:{define}").wait()
-    run = chat(folders.copy("theirs", "mine"), agent, f"python:{define}")
+    chat(folders.open("theirs"), agent, python_plan(define)).wait()
+    run = chat(folders.copy("theirs", "mine"), agent, python_plan(define))
 
-    run.follow_up(f"python:{use}")
+    run.follow_up(python_plan(use))
 
     assert "came with this copy" in outcome(run)
     assert "came with this copy" in outcome(run.fork())
@@ -228,7 +226,7 @@ def test_a_try_that_hands_a_pickle_to_a_sub_agent_waits_for_trust(folders):
 
     start(folders.open("theirs")).wait()
 
-    run = start(folders.copy("theirs", "mine"), ToolCall("analyst", {"input": "python:n=f()"}))
+    run = start(folders.copy("theirs", "mine"), ToolCall("analyst", {"input": python_plan("n=f()")}))
 
     assert "came with this copy" in outcome(run)
     run.book.trust()
@@ -237,14 +235,14 @@ def test_a_try_that_hands_a_pickle_to_a_sub_agent_waits_for_trust(folders):
 
 
 def test_only_the_pickles_that_came_with_the_copy_are_refused(folders):
-    folders.open("theirs").start(analyst(approve=False), "python:f=lambda:1", run_id="old").wait()
+    folders.open("theirs").start(analyst(approve=False), python_plan("f=lambda:1"), run_id="old").wait()
     book = folders.copy("theirs", "mine")
 
     with pytest.raises(UsageError, match=r"book\.trust\(\)"):
         book.get("old").state.unpickle("f")
-    new = chat(book, analyst(approve=False, g=lambda: 2), "python:h=lambda:g()+1")
+    new = chat(book, analyst(approve=False, g=lambda: 2), python_plan("h=lambda:g()+1"))
     new.wait()
-    new.follow_up("python:h()")
+    new.follow_up(python_plan("h()"))
     assert (new.wait(), new.state.unpickle("g")()) == ("3", 2)
 
     fork = book.fork(book.get("old").export("old.jsonl"), at="2.0", code=analyst(approve=False), trusted=True)
@@ -254,9 +252,9 @@ def test_only_the_pickles_that_came_with_the_copy_are_refused(folders):
 
 def test_code_is_denied_without_trusting_its_state(folders):
     agent = pydantic_analyst()
-    allow(chat(folders.open("theirs"), agent, "python:f=lambda:1"))
-    run = chat(folders.copy("theirs", "mine"), agent, "python:f=lambda:1")
-    run.follow_up("python:f()")
+    allow(chat(folders.open("theirs"), agent, python_plan("f=lambda:1")))
+    run = chat(folders.copy("theirs", "mine"), agent, python_plan("f=lambda:1"))
+    run.follow_up(python_plan("f()"))
 
     run.deny(run.pending(DEADLINE)[0].subject, reason="no way")
 
@@ -264,17 +262,17 @@ def test_code_is_denied_without_trusting_its_state(folders):
 
 
 def test_an_edited_block_waits_for_trust(folders):
-    def cell(*plans):
+    def cell(*codes):
         with journaled("r"):
             tools = journaled_tools([python_tool(approve=False)])
-            return [ask_openai(plan, tools) for plan in plans][-1]
+            return [ask_openai(python_plan(code), tools) for code in codes][-1]
 
     folders.open("theirs")
-    cell("python:f=lambda:42")
+    cell("f=lambda:42")
     book = folders.copy("theirs", "mine")
     book.get("r").resume()
 
     with pytest.raises(RunHalted, match="came with this copy"):
-        cell("python:f=lambda:42", "python:f()")
+        cell("f=lambda:42", "f()")
     book.trust()
-    assert cell("python:f=lambda:42", "python:f()").splitlines()[0] == "42"
+    assert cell("f=lambda:42", "f()").splitlines()[0] == "42"
