@@ -36,10 +36,14 @@ DIGESTS = {
     "0.2.0/backup.zip": "139dcc7e2fe3c2045f8612db6dfb71ad74ecb379f384c1757301c21efab785af",
     "0.2.0/book.zip": "8bdfcf7be54cb173bb3fe695a6afde94a3d2f91826cf6c0b9be3008a084c1dc6",
     "0.2.0/finished.jsonl": "41dd49ae1de1720b807e58ddddb441cf2d77ca063009ed3877ceb1b80ed9249f",
+    "0.3.0/analysis.jsonl": "c2ed61a5a572c7c7b4404b299dcce56a8936ff2c5ebb9f8c0e66ea40e848c594",
+    "0.3.0/backup.zip": "efb26962184d3ac49ce5512f36c27bacbdf2a53d3c2b99dec284935ac3e1fa59",
+    "0.3.0/book.zip": "889bf5419f55827914d840c2b845aa42e8d167f0945b6f45c0e461fef2879699",
+    "0.3.0/finished.jsonl": "af1ef5917ea792a704410dea0e4a732bbf13baa3d27303720fa7f76a3893cfaa",
 }
 
 
-@pytest.fixture(params=["0.1.0", "0.2.0"])
+@pytest.fixture(params=["0.1.0", "0.2.0", "0.3.0"])
 def release(request):
     return RELEASED / request.param
 
@@ -115,6 +119,19 @@ def assert_new_runs_continue(book, shop):
     assert shop.bank == [30]
 
 
+def assert_conversations_and_decisions_continue(book, shop):
+    """Continue the kinds of runs that are frozen since 0.3.0."""
+    shop.bank.clear()
+    book.register(shop.listener)
+    conversation = book.get("conversation")
+    conversation.follow_up("four")
+    assert conversation.wait() == "one " * 100 + " two three four"
+
+    assert book.start(shop.buyer(50), "Restock.", cell="kept").wait() == "ordered 40"
+    assert book.get("paused").info.status_text.startswith("paused")
+    assert shop.bank == []
+
+
 @pytest.mark.rule("released-data-stays-readable")
 def test_the_files_are_those_that_the_release_wrote():
     files = [*RELEASED.glob("*/*.zip"), *RELEASED.glob("*/*.jsonl")]
@@ -130,12 +147,14 @@ def test_the_runs_of_a_book_continue(release, folder, shop):
         assert_runs_continue(book, shop)
         if release.name != "0.1.0":
             assert_new_runs_continue(book, shop)
+        if release.name == "0.3.0":
+            assert_conversations_and_decisions_continue(book, shop)
 
 
 @pytest.mark.rule("released-data-stays-readable")
 def test_the_runs_of_a_backup_continue(release, folder, shop):
     words = ["server", "restore", str(release / "backup.zip"), "--dir", str(folder)]
-    unfinished = {"0.1.0": 4, "0.2.0": 6}[release.name]
+    unfinished = {"0.1.0": 4, "0.2.0": 6, "0.3.0": 8}[release.name]
     assert f"suspended: {unfinished} runs" in CliRunner().invoke(app, words, catch_exceptions=False).output
     with agentbook.open(dir=folder) as book:
         book.register(shop.billing, shop.checkout, shop.analyst)
