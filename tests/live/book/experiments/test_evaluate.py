@@ -23,6 +23,7 @@ from agentbook import (
     ToolCall,
     UsageError,
     handler,
+    sub_agent,
     tool,
     workflow,
 )
@@ -185,3 +186,7 @@ async def test_the_advice_for_a_held_tool_names_what_holds_it(book):
     asking = Agent("asking", model=ours().model, tools=[tool(replay="safe", approve=True)(refund)])
     with pytest.warns(AgentbookWarning, match="declare it with approve=False"):
         await book.aevaluate(asking, dataset_of("Refund it."), name="asking", live=["refund"])
+    delegates = ScriptedModel([ToolCall("billing", {"input": "Refund it."}), "ok"])
+    desk = Agent("desk", model=delegates, tools=[sub_agent("billing", "Refunds orders.", ours())])
+    with pytest.warns(AgentbookWarning, match=r"live=\['refund'\]"):
+        await book.aevaluate(desk, dataset_of("Refund it."), name="delegated")
