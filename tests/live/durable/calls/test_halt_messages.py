@@ -328,7 +328,7 @@ def test_a_halt_names_the_key_that_the_service_has_received(book, host):
         raise TimeoutError
 
     message = short_message(host(book, clerk(charge)))
-    assert f"key {keys[0]} at" in message
+    assert f"key is {keys[0]}\n" in message
 
 
 def test_a_time_limit_suggests_more_time_than_has_passed(new_book, clock):
