@@ -38,7 +38,8 @@ _PAUSES = (0, 0, 0.2, 0.5, 1)  # seconds
 
 _FIND_ANSWER = """(mayContinue) => {
     const buttons = [...document.querySelectorAll(".ab-answers:not([data-sending], .agentbook-saved *) button")]
-        .filter((button) => button.checkVisibility() && (mayContinue || button.textContent !== "Continue"));
+        .filter((button) => button.checkVisibility() && !button.disabled)  // a dead kernel's card disables its buttons
+        .filter((button) => mayContinue || button.textContent !== "Continue");
     const named = (label) => buttons.find((button) => button.textContent.startsWith(label));
     return buttons.find((button) => button.matches(".ab-primary")) ?? named("Keep the earlier") ?? named("Deny")
         ?? document.querySelector(".jp-Stdin input");
