@@ -319,7 +319,7 @@ class _AwaitedAnswers(AnswersFromInputs):
 
 
 class _BlockTurn(Turn):
-    """The only turn of a run that blocks execute. Sleeps and questions block the block instead of pausing."""
+    """The only turn of a run that blocks execute. Sleeps and questions wait in place instead of pausing."""
 
     async def durable_run(self) -> BlockRuntime:
         journal = await self.journal()

@@ -313,7 +313,9 @@ class History:
 
     def is_quoted_by_halt(self, call: Call) -> bool:
         """Return True for the note that a reply has made an adapter's loop fail, if that error has ended the claim."""
-        note = call.executions[0].call.events[0]  # a resume closes the note, which is its second execution
+        # A resume closes the note in a second execution, and `call` may be only that one.
+        whole = call.executions[0].call if call.executions else call
+        note = whole.events[0]
         if not (discards_reply(note.record) and note.error):
             return False
         ending = self.claims.endings.get(note.claim)

@@ -163,9 +163,9 @@ async def _how_to_fix(turn: Turn, error: BaseException, info: ErrorInfo) -> str:
     if all(map(is_outage, errors_in(error))):
         return "Wait until the provider accepts requests again. Completed calls are not repeated."
     if isinstance(error, loaded_class("pydantic_ai.exceptions", "ModelConnectionError")):
-        return "Check that the model's server is running, and its address. Completed calls are not repeated."
+        return "Check that the model's server is running and reachable. Completed calls are not repeated."
     if isinstance(error, loaded_class("pydantic_ai.exceptions", "OutputRetriesExceeded")):
-        return "The model gave no valid answer. A resume asks it again. You can first change it, or raise `retries`."
+        return "The model gave no valid answer. A resume asks again. You can first change the model or raise `retries`."
     # An agent keeps the functions that it was created with, so rerunning the fixed cell alone has no effect.
     is_agent_in_cell = turn.task.snapshot.what == "agent" and is_raised_in_cell(info)
     again = " (also rerun the cell that creates the agent)" if is_agent_in_cell else ""

@@ -135,9 +135,8 @@ def _result(call: Call) -> str:
 def _notes(call: Call, *, is_folded: bool) -> Iterator[Mark]:
     """Yield the details that only a timeline shows, such as the error of each execution."""
     source = words.source(call)
-    is_worded = (
-        call.source_kind in words.SOURCES or "from an earlier try" in call.origins.values()
-    )  # as a mark or a status
+    # A mark or the status already names these sources.
+    is_worded = call.source_kind in words.SOURCES or "from an earlier try" in call.origins.values()
     if source and not is_worded:
         yield Mark(source)
     activity = call.events[-1].activity
