@@ -1,5 +1,5 @@
 // JupyterLab's input boxes in which a busy cell asks for an approval, or a call's debugger for a command
-// (agentbook/book/waiting/front_end.py).
+// (agentbook/book/runtime/front_end.py).
 
 import { waitingCards } from "./waiting_cell.js";
 

@@ -11,8 +11,8 @@ from types import FrameType
 from typing import Any, TypeVar, cast
 
 from agentbook.book.run import Run
+from agentbook.book.runtime.front_end import front_end_of_caller
 from agentbook.book.runtime.loop_thread import interrupted
-from agentbook.book.waiting.front_end import front_end_of_caller
 from agentbook.book.waiting.prompts import ask_user
 from agentbook.book.waiting.waiting_cells import keep_card_while
 

@@ -14,8 +14,8 @@ from IPython.display import display
 
 from agentbook.base import system
 from agentbook.base.notices import loading_display
+from agentbook.book.runtime.front_end import KernelCell
 from agentbook.book.runtime.loop_thread import interrupted
-from agentbook.book.waiting.front_end import KernelCell
 from agentbook.cell_identity.saved_cells import is_from_vs_code
 from agentbook.views.html import figure
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from agentbook.base.optional_libraries import ipython_shell, kernel_request
 from agentbook.book import Run
-from agentbook.book.waiting.front_end import KernelCell
+from agentbook.book.runtime.front_end import KernelCell
 from agentbook.cell_identity.executed_cells import deleted_cells
 from agentbook.cell_identity.origin import cell_named_in
 from agentbook.notebook.widgets import CardWidget, RunCard, card_of_cell

@@ -114,6 +114,23 @@ def test_a_program_and_vs_code_get_no_loading_card(kernel, sender):
     assert cell.displays == []
 
 
+SLOW_READ = """
+from agentbook.book.reading import progress
+from unittest.mock import patch
+
+with patch.object(progress, "REFRESH_SECONDS", 0), progress.reading_progress() as report:
+    report("Listing", 1, 2)
+"""
+
+
+@pytest.mark.parametrize("is_watched", [True, False], ids=["person", "program"])
+def test_only_a_person_gets_the_bar_of_a_slow_read(kernel, is_watched):
+    """nbval would find an additional output whenever the machine is busy."""
+    cell = kernel.execute(SLOW_READ, allow_stdin=is_watched)
+    assert not cell.errors
+    assert bool(cell.displays) is is_watched
+
+
 def test_work_that_outlives_its_cell_shows_no_loading_card(kernel):
     first = kernel.execute("import contextvars; context = contextvars.copy_context()", allow_stdin=True)
     later = kernel.execute(f"context.run(book.start, {UNKNOWN}, 'Hi')", allow_stdin=True)

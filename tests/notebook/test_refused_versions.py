@@ -39,7 +39,7 @@ def test_no_route_starts_an_agent_of_a_pydantic_ai_without_an_overridden_method(
 def test_an_ipykernel_that_cannot_address_a_prompt_is_refused(kernel):
     cell = kernel.execute("""
 from unittest.mock import PropertyMock, patch
-from agentbook.book.waiting.front_end import KernelCell
+from agentbook.book.runtime.front_end import KernelCell
 
 missing = PropertyMock(side_effect=AttributeError)
 with patch.object(type(get_ipython().kernel), "_parent_ident", missing, create=True):

@@ -132,7 +132,7 @@ def test_ctrl_c_ends_the_wait_and_gives_the_keyboard_back(terminal, wait):
     if run == "magic":
         assert "Paused run magic" in shown
         assert "Traceback" not in shown
-    terminal.execute("from agentbook.book.waiting import front_end")
+    terminal.execute("from agentbook.book.runtime import front_end")
     assert "True" in terminal.execute("print(front_end.keyboard.acquire()); front_end.keyboard.release()")
     status = "'paused'" if run == "magic" else "'needs your answer'"
     assert status in terminal.execute(f"book.get({run!r}).info.status_text")

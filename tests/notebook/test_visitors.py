@@ -198,7 +198,7 @@ def test_a_visitor_cannot_set_a_trait(visitor):
     card, _ = waiting_card(visitor)
     visitor.set_state(card, {"run": "private", "may": "read talk run"})
     assert REFUSAL in ask(visitor, card, type="cancel")["message"]
-    visitor.execute(f"from agentbook.book.waiting import front_end\ncard = front_end.widgets[{card!r}]")
+    visitor.execute(f"from agentbook.book.runtime import front_end\ncard = front_end.widgets[{card!r}]")
     assert visitor.value("card.run == run.id, card.may") == "(True, 'read talk')"
 
 

@@ -15,8 +15,8 @@ from agentbook.agents.worker.event_loops import within_run
 from agentbook.base import codec
 from agentbook.base.errors import NotStarted
 from agentbook.base.optional_libraries import ipython_shell
+from agentbook.book.runtime.front_end import KernelCell, front_end_of_caller
 from agentbook.book.waiting.enclosing_runs import enclosing_run
-from agentbook.book.waiting.front_end import KernelCell, front_end_of_caller
 from agentbook.cell_identity.marimo_cells import marimo_mode
 from agentbook.cell_identity.origin import why_no_check
 from agentbook.durable.calls.rereads import Finding, why_kept

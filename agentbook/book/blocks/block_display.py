@@ -14,7 +14,7 @@ from agentbook.base.optional_libraries import ipython_display
 from agentbook.base.usage import Usage, total_usage
 from agentbook.book.reading.live_display import live_views
 from agentbook.book.run import Run
-from agentbook.book.waiting.front_end import KernelCell, front_end_of_caller
+from agentbook.book.runtime.front_end import KernelCell, front_end_of_caller
 from agentbook.models.model import is_replaying
 from agentbook.views.words import joined, plural
 

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from agentbook.base import system
 from agentbook.base.optional_libraries import ipython_display
+from agentbook.book.runtime.front_end import KernelCell
 from agentbook.book.runtime.loop_thread import LoopThread
 from agentbook.durable.runs.run_index import Report, no_report
 from agentbook.views import words
@@ -33,7 +34,8 @@ def reading_progress(*, is_wanted: bool = True, describe: Describe = words.progr
     is_terminal = sys.stderr is not None and sys.stderr.isatty()  # pyright: ignore[reportUnnecessaryComparison] - None under pythonw
     # A bar from a tool's or a web server's thread would appear in unrelated output.
     is_foreground = threading.current_thread() is threading.main_thread()
-    is_shown = is_wanted and is_foreground and (is_kernel or is_terminal)
+    # A program that compares outputs, such as nbval, would get an additional one whenever the machine is busy.
+    is_shown = is_wanted and is_foreground and (KernelCell().allows_input if is_kernel else is_terminal)
     bar = _notebook_bar if is_kernel else _terminal_bar
     with ExitStack() as displays:
         opened = cache(lambda: displays.enter_context(bar()))

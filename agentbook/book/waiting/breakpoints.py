@@ -26,8 +26,8 @@ from agentbook.base.ids import root_of
 from agentbook.base.notices import PREFIX, notify
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.base.tracebacks import has_only_runtime_frames
+from agentbook.book.runtime.front_end import END_OF_INPUT, KernelCell, Terminal, front_end_of_caller, keyboard
 from agentbook.book.runtime.loop_thread import lasting_waits, on_our_loops
-from agentbook.book.waiting.front_end import END_OF_INPUT, KernelCell, Terminal, front_end_of_caller, keyboard
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.debugging import debugged_time, is_prompting, prompting_threads
 from agentbook.durable.calls.scopes import RunScope, Scope

@@ -27,7 +27,7 @@ from agentbook.base.user_files import is_user_file
 from agentbook.book.commands import operations
 from agentbook.book.reading.interventions import for_user
 from agentbook.book.runtime.core import Core
-from agentbook.book.waiting.front_end import KernelCell
+from agentbook.book.runtime.front_end import KernelCell
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import waiting_in
 from agentbook.durable.runs.pending_items import ASKING, Waiting

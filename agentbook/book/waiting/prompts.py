@@ -17,7 +17,7 @@ from agentbook.book.commands.typed_answers import TypedText, current_user, json_
 from agentbook.book.reading.interventions import for_user
 from agentbook.book.reading.outcome import summary, until
 from agentbook.book.runtime.core import Core
-from agentbook.book.waiting.front_end import KernelCell, Terminal, one_prompt_at_a_time
+from agentbook.book.runtime.front_end import KernelCell, Terminal, one_prompt_at_a_time
 from agentbook.book.waiting.waiting_reasons import for_this_book
 from agentbook.durable.journal.approval_requests import subject_of_approval
 from agentbook.durable.runs import storage

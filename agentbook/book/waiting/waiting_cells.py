@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.book.reading.live_display import live_views
-from agentbook.book.waiting.front_end import KernelCell, Terminal, front_end_of_caller
+from agentbook.book.runtime.front_end import KernelCell, Terminal, front_end_of_caller
 from agentbook.book.waiting.prompts import ask_while_waiting
 from agentbook.book.waiting.waiting_reasons import cell_waits
 from agentbook.cell_identity.saved_cells import editor
