@@ -5,8 +5,6 @@ export const WIDGET_VIEW = "application/vnd.jupyter.widget-view+json";
 
 const PUT_BACK = "agentbook-put-back"; // marks such an output in its metadata
 
-const KERNEL_ENDINGS = ["restarting", "autorestarting", "dead"];
-
 // The keys of the cards whose cells are waiting.
 export const waitingCards = new Set();
 
@@ -16,6 +14,10 @@ export function notebookOf(model) {
   const notebook = model.widget_manager?.context?.model;
   return notebook?.cells ? notebook : undefined;
 }
+
+// A model outlives its kernel, whose end may even precede this script. But the kernel's comms end with it.
+/** @param {ab.Model} model */
+export const hasLostKernel = (model) => !!notebookOf(model) && !model.widget_manager.kernel?.hasComm(model.get("key"));
 
 /** @param {ab.Cell} cell */
 const outputsIn = ({ outputs }) => Array.from({ length: outputs?.length ?? 0 }, (_, index) => outputs.get(index));
@@ -42,7 +44,7 @@ class WaitingCell {
     this.hasEnded = false;
     waitingCards.add(this.key);
     notebook.contentChanged.connect(this.checkSoon, this);
-    this.kernel.statusChanged.connect(this.endWithKernel, this);
+    this.kernel.statusChanged.connect(this.checkSoon, this);
     this.check();
   }
 
@@ -54,21 +56,17 @@ class WaitingCell {
     });
   }
 
-  endWithKernel() {
-    if (KERNEL_ENDINGS.includes(this.kernel.status)) this.end();
-  }
-
   end() {
     this.hasEnded = true;
     waitingCards.delete(this.key);
-    this.kernel.statusChanged.disconnect(this.endWithKernel, this);
+    this.kernel.statusChanged.disconnect(this.checkSoon, this);
     this.check();
   }
 
   check() {
     const cells = [...(this.notebook.cells ?? [])];
     if (this.hasEnded) this.takeAway(cells);
-    else if (this.kernel.isDisposed || !cells.length) this.end();
+    else if (hasLostKernel(this.model) || !cells.length) this.end();
     else this.keepShown(cells);
   }
 
@@ -140,7 +138,7 @@ export function followWaits(model, missed = []) {
     cell = undefined;
   };
   const hear = (message) => {
-    if (message.type === "waiting") cell ??= new WaitingCell(model, notebook, message);
+    if (message.type === "waiting" && !hasLostKernel(model)) cell ??= new WaitingCell(model, notebook, message);
     if (message.type === "waited") end();
   };
   model.on("msg:custom", hear);

@@ -55,6 +55,15 @@ async def model(request):
 shop = Agent("shop", model=model, tools=[charge])
 '''
 
+HOLD_SCRIPTS = """() => {
+  const held = new Promise((resolve) => (window.releaseScripts = resolve));
+  const Real = DecompressionStream;
+  window.DecompressionStream = function (format) {
+    const { writable, readable } = new Real(format);
+    return { writable, readable: readable.pipeThrough(new TransformStream({ start: () => held })) };
+  };
+}"""
+
 
 def approve(page, cell):
     choose(page.chat(cell).get_by_role("button", name="Approve", exact=True))
@@ -121,6 +130,22 @@ def test_a_waiting_cell_keeps_its_card_until_a_correction_or_a_deletion_pauses_i
     choose(page.chat("blocking").get_by_role("button", name="Approve", exact=True))
     expect(page.cell("blocking")).to_contain_text("'Refunded.'")
     assert not (lab.notebooks / "bank.txt").exists()
+
+
+def test_a_card_whose_script_loads_after_a_restart_says_so_and_can_be_cleared(lab, window):
+    lab.write("late.ipynb", [AGENTS, "%%turn billing --wait\nRefund.", "6 * 7"])
+    page = window.open("late.ipynb")
+    page.page.evaluate(HOLD_SCRIPTS)
+    page.run_all()
+    expect(page.saved_chat("%%turn").locator(".ab-ask")).to_contain_text("May refund run?")
+    page.restart()
+    page.page.evaluate("releaseScripts()")
+    expect(page.chat("%%turn")).to_contain_text("The kernel was restarted.")
+
+    page.command("notebook:clear-all-cell-outputs")
+    page.run_cell("6 * 7")
+    expect(page.cell("6 * 7")).to_contain_text("42")
+    assert page.page.evaluate("jupyterapp.shell.currentWidget.model.cells.get(1).outputs.length") == 0
 
 
 def test_without_its_script_a_card_shows_the_work_and_says_why(lab, browser, shoot):
