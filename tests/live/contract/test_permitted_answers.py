@@ -472,19 +472,30 @@ def test_an_approval_says_that_the_call_which_it_may_repeat_is_still_executing(b
 WITHOUT_ANSWERS = {"key": busy_key, "unreadable": unreadable}
 
 
+def only_pending_item(book, kind):
+    """Wait for the item. A run that waits for a key is not listed in the moments in which it asks for it again."""
+    items = []
+
+    def is_listed():
+        items[:] = book.pending()
+        return [item.kind for item in items] == [kind]
+
+    wait_until(is_listed)
+    return items[0]
+
+
 @pytest.mark.parametrize("kind", WITHOUT_ANSWERS)
 def test_an_item_without_answers_refuses_each(settings, kind):
     planned_agents.reset()
     with agentbook.open(settings=settings) as book:  # the fixture `book` would report the damage
         run = WITHOUT_ANSWERS[kind](book)
-        wait_until(lambda: [item.kind for item in book.pending()] == [kind])
-        (item,) = book.pending()
+        item = only_pending_item(book, kind)
 
         assert item.answers == ()
         for answer in other_answers_in_python(run, item).values():
             with pytest.raises(AgentbookError):
                 answer()
-        assert book.pending() == [item]
+        assert only_pending_item(book, kind) == item
         for gate in planned_agents.gates.values():
             gate.set()
 
