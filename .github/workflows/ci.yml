@@ -17,8 +17,8 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
-      - uses: mamba-org/setup-micromamba@v2  # for Colab's version of Python
+          python-version-file: .python-version
+      - uses: mamba-org/setup-micromamba@v2  # for Colab's version of Python, and for Node
       - run: .ci/run
   portable:
     strategy:
@@ -34,7 +34,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - if: runner.os == 'Windows'
         run: command -v make || choco install make --no-progress
       - run: make soak NAME=portable PYTHON=python

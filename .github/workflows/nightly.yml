@@ -13,13 +13,13 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+        python: ["3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}
-      - uses: mamba-org/setup-micromamba@v2  # for Colab's version of Python
+      - uses: mamba-org/setup-micromamba@v2  # for Colab's version of Python, and for Node
       - run: .ci/run
         env:
           SAMPLE_SEED: ${{ github.run_number }}  # three nights run every case of the sampled matrices
@@ -50,7 +50,10 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
+      - uses: actions/setup-node@v4
+        with:
+          node-version: "26"
       - run: ${{ matrix.job }}
   real-model:
     runs-on: ubuntu-latest
@@ -59,6 +62,6 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: mamba-org/setup-micromamba@v2
       - run: make soak NAME=real-model

@@ -22,7 +22,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make dist
         env:
           TAG: ${{ github.ref_name }}
@@ -37,7 +37,7 @@ jobs:
     timeout-minutes: 30
     strategy:
       matrix:
-        python: ["3.11", "3.15"]
+        python: ["3.13", "3.15"]
     steps:
       - uses: actions/checkout@v4
         with:
@@ -60,10 +60,10 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - uses: actions/setup-node@v4
         with:
-          node-version: "22"
+          node-version: "26"
       - run: make docs
       - uses: actions/upload-pages-artifact@v3
         with:

@@ -21,6 +21,12 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: "3.13"  # for CrewAI and the lowest dependencies; the next step sets the default
+      - uses: actions/setup-python@v5
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-node@v4
+        with:
+          node-version: "26"
       - run: make lock ARGS=--upgrade
       - run: make soak NAME=${{ matrix.name }}

@@ -1,4 +1,4 @@
-// A durable agent loop for Node 20 or later, over agentbook's bridge (reference/gateway.md, The bridge). Copy it, and change it.
+// A durable agent loop for Node 26 or later, over agentbook's bridge (reference/gateway.md, The bridge). Copy it, and change it.
 import { setTimeout as sleep } from "node:timers/promises";
 
 class Refused extends Error {}

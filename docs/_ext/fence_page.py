@@ -87,7 +87,7 @@ def write_assets(app: Sphinx) -> None:
     if npm is None or not MODULES.exists():
         raise SystemExit(
             "The site needs Pyodide and an editor from npm. "
-            "Install npm if it is missing (sudo apt-get install nodejs npm), then run `make docs`."
+            "Install Node 26 with npm if it is missing (https://nodejs.org), then run `make docs`."
         )
     folder = Path(app.outdir, "_static/fence")
     folder.mkdir(parents=True, exist_ok=True)

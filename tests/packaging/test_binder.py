@@ -11,6 +11,7 @@ from importlib.metadata import Distribution, distribution
 from pathlib import Path
 
 from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
 from support.distributions import ROOT, build
 
 from agentbook.base.settings import Settings
@@ -79,6 +80,6 @@ def test_the_first_notebook_runs_in_an_environment_made_only_from_binders_files(
 
 
 def test_binder_has_a_python_that_the_project_supports():
-    """Left out, Binder would take one that is too old."""
-    assert (BINDER / "runtime.txt").read_text().strip() == "python-3.11"
-    assert "3.11" in distribution("agentbook").metadata["Requires-Python"]
+    """Left out, Binder would take one that is too old. Its builder, repo2docker 2026.12, has none newer than 3.14."""
+    version = (BINDER / "runtime.txt").read_text().strip().removeprefix("python-")
+    assert version in SpecifierSet(distribution("agentbook").metadata["Requires-Python"])

@@ -12,13 +12,16 @@ list:
 .DEFAULT:
 	@echo "There is no check named '$@'. Run 'make soak' for the list."; exit 2
 
+# CrewAI runs on no newer Python, and the lowest dependencies have no wheels for one.
+OLDEST_PYTHON ?= python3.13
+
 # None of these libraries and front ends is a dependency, so they have their own environments.
 LIBRARIES := build/libraries
 CREWAI := build/crewai
 FRONT_ENDS := build/front_ends
 WITH_LIBRARIES := AGENTBOOK_LIBRARIES=1 PYTHONPATH="$(CURDIR)/tests" $(abspath $(LIBRARIES))/$(SCRIPTS)/python -m
 $(LIBRARIES)/.installed $(CREWAI)/.installed $(FRONT_ENDS)/.installed: build/%/.installed: $(ENVIRONMENTS)/%.lock pyproject.toml | $(UV)
-	test -d $(@D) || $(UV) venv --quiet --python $(PYTHON) $(@D)
+	test -d $(@D) || $(UV) venv --quiet --python $(if $(filter crewai,$*),$(OLDEST_PYTHON),$(PYTHON)) $(@D)
 	$(INSTALL) $(@D) --requirement $< --editable '.[notebook]'
 	@touch $@
 
@@ -83,8 +86,8 @@ versions: setup ## Test with the ipykernel versions in KERNELS, and the newest a
 	AGENTBOOK_KERNELS='$(KERNELS)' $(PYTEST) $(ARGS) tests/notebook/test_handles.py tests/notebook/test_waiting_cells.py
 	$(RESOLVE) --extra test --python $(PYTHON) --upgrade --output-file build/newest.lock
 	$(MAKE) test VENV=build/newest LOCK=build/newest.lock ARGS="$(ARGS) $(WITH_DEPENDENCIES)"
-	$(RESOLVE) --extra test --python $(PYTHON) --upgrade --resolution lowest-direct --output-file build/lowest.lock
-	AGENTBOOK_IGNORE_OUTPUTS=1 $(MAKE) test VENV=build/lowest LOCK=build/lowest.lock ARGS="$(ARGS) $(WITH_DEPENDENCIES)"
+	$(RESOLVE) --extra test --python $(OLDEST_PYTHON) --upgrade --resolution lowest-direct --output-file build/lowest.lock
+	AGENTBOOK_IGNORE_OUTPUTS=1 $(MAKE) test PYTHON=$(OLDEST_PYTHON) VENV=build/lowest LOCK=build/lowest.lock ARGS="$(ARGS) $(WITH_DEPENDENCIES)"
 
 PORTABLE := $(wildcard tests/unit/base/codec/test_*.py) tests/unit/durable/journal/test_error_locations.py \
 	$(patsubst %,tests/live/%.py,jetstream/test_embedded jetstream/test_store crashlab/test_demo book/test_run) \

@@ -28,9 +28,9 @@ def require_bindfs() -> None:
 
 def require_node() -> None:
     if not shutil.which("node") or not (WIDGETS / "node_modules").exists():
-        pytest.skip("JavaScript tests need node and npm: sudo apt-get install nodejs npm, then run `make test` again")
+        pytest.skip("JavaScript tests need Node 26 with npm (https://nodejs.org). Then run `make test` again")
 
 
 def require_site_modules() -> None:
     if not shutil.which("npm") or not (WIDGETS.parent / "docs/_fence/node_modules").exists():
-        pytest.skip("The site needs node and npm: sudo apt-get install nodejs npm, then run `make test-slow`")
+        pytest.skip("The site needs Node 26 with npm (https://nodejs.org). Then run `make test-slow`")

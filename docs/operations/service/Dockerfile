@@ -4,7 +4,7 @@ RUN install -d -o 10001 -g 10001 -m 700 /var/lib/nats
 USER 10001:10001
 
 # One image for gateways and workers.
-FROM python:3.13-slim AS app
+FROM python:3.15-slim AS app
 ENV PYTHONUNBUFFERED=1 AGENTBOOK_DIR=/var/lib/agentbook
 RUN useradd --uid 10001 --user-group agentbook \
     && install -d -o agentbook -g agentbook -m 700 /var/lib/agentbook
