@@ -8,15 +8,13 @@ import threading
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from types import FrameType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from agentbook.book.run import Run
 from agentbook.book.runtime.front_end import front_end_of_caller
 from agentbook.book.runtime.loop_thread import interrupted
 from agentbook.book.waiting.prompts import ask_user
 from agentbook.book.waiting.waiting_cells import keep_card_while
-
-T = TypeVar("T")
 
 
 class UserWaits:
@@ -35,7 +33,7 @@ class UserWaits:
         """Prompt in the cell or terminal of the current thread from now on."""
         self._front_end = front_end_of_caller()
 
-    async def wait(self, run: Run, question: str, answer: Callable[[], Awaitable[T]]) -> T:
+    async def wait[T](self, run: Run, question: str, answer: Callable[[], Awaitable[T]]) -> T:
         """Return the result of `answer`, and ask the user meanwhile."""
         task = cast("asyncio.Task[Any]", asyncio.current_task())
         asking = ask_user(run.book.core, run.id, question, self._front_end)

@@ -7,12 +7,10 @@ import threading
 from collections.abc import Awaitable, Callable, Collection
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-async def for_each(items: Collection[T], limit: int, action: Callable[[T], Awaitable[None]]) -> None:
+async def for_each[T](items: Collection[T], limit: int, action: Callable[[T], Awaitable[None]]) -> None:
     """Apply `action` to each item in order, in at most `limit` tasks. The first error cancels the others."""
     queue = iter(items)
 
@@ -49,7 +47,7 @@ async def nap(event: asyncio.Event, seconds: float) -> None:
             await event.wait()
 
 
-def start_thread(function: Callable[..., T], *args: object) -> Future[T]:
+def start_thread[T](function: Callable[..., T], *args: object) -> Future[T]:
     """Call a function in a new daemon thread. A pool would run out of threads, and Python's exit would wait for it."""
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()

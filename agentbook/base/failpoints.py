@@ -8,9 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
-
-F = TypeVar("F")
+from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +99,7 @@ def set_hook(hook: Hook | None) -> None:
     _hook = hook
 
 
-def substituted(function: F, call: object, prefix: str = "", role: str = "") -> F:
+def substituted[F](function: F, call: object, prefix: str = "", role: str = "") -> F:
     """Return the function to call now for a tool or step: `function` itself, unless a hook replaces it.
 
     Args:

@@ -15,7 +15,7 @@ KNOWN_TO_WORK = {
     "ipykernel": "7.4.0",
     "nats-py": "2.17.0",
     "pydantic-ai-slim": "2.85.0",
-    "Python": "3.11",
+    "Python": "3.15",
 }
 
 

@@ -20,7 +20,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any, NamedTuple, NoReturn, TypeVar
+from typing import IO, Any, NamedTuple, NoReturn
 
 if sys.platform == "win32":
     import _winapi
@@ -29,7 +29,6 @@ else:
     import fcntl
     import termios
 
-T = TypeVar("T")
 
 EXE = ".exe" if sys.platform == "win32" else ""
 
@@ -269,7 +268,7 @@ def after_fork(in_child: Callable[[], object]) -> None:
         os.register_at_fork(after_in_child=in_child)
 
 
-def loop_for_a_thread(new_loop: Callable[[], T]) -> T:
+def loop_for_a_thread[T](new_loop: Callable[[], T]) -> T:
     """Create an event loop for another thread. On Windows, a new loop would steal the main thread's Ctrl-C."""
     if sys.platform != "win32" or threading.current_thread() is not threading.main_thread():
         return new_loop()

@@ -7,12 +7,10 @@ from collections.abc import Callable
 from contextvars import ContextVar, copy_context
 from functools import cache
 from pkgutil import resolve_name
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from agentbook.base.errors import MissingExtra, UsageError
 from agentbook.base.optional_libraries import loaded_class
-
-T = TypeVar("T")
 
 _WRAPPER = "agentbook.adapters.pydantic_ai.agent:wrapper_of"
 _CODE_TO_PASTE = "agentbook.adapters.any_library.agent_wrappers:wrapper_for"
@@ -28,7 +26,7 @@ class ForeignAgent(Protocol):
     def run(self) -> Callable[..., object]: ...
 
 
-def wrap_foreign(value: T | ForeignAgent) -> T:
+def wrap_foreign[T](value: T | ForeignAgent) -> T:
     """Wrap `value` if it is a Pydantic AI agent. Otherwise return it unchanged."""
     agent_class = loaded_class("pydantic_ai.agent", "AbstractAgent")
     if issubclass(type(value), agent_class):  # `isinstance` would wake lazy proxies

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import Coroutine
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from agentbook.agents.worker.event_loops import Loops, enter_run
 from agentbook.agents.worker.registry import sub_agents_of
@@ -55,8 +55,6 @@ from agentbook.jetstream.client.messages import Message
 from agentbook.jetstream.client.outages import be_patient
 from agentbook.jetstream.client.streams import JOURNAL
 
-T = TypeVar("T")
-
 _POLL_SECONDS = 0.25
 _MAX_MISSED_POLLS = 8
 """Consecutive failed checks before a holder counts as dead. Reconnecting after a server restart takes less time."""
@@ -75,7 +73,7 @@ class EndedRun:
         self._connection = connection
         self._status = status
 
-    async def call(self, work: Coroutine[Any, Any, T]) -> T:
+    async def call[T](self, work: Coroutine[Any, Any, T]) -> T:
         self._journal.writer.redactor.activate()
         return await work
 
@@ -148,7 +146,7 @@ class HeldRun:
         self.finished = False
         self._blocks = [*(earlier for earlier in self._blocks if not earlier.left), block]
 
-    async def call(self, work: Coroutine[Any, Any, T]) -> T:
+    async def call[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Await `work` as part of the run. If losing the claim cancels it, raise the `Signal` that says why."""
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"

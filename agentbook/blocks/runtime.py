@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
-from typing import cast
+from typing import cast, override
 
 from agentbook.base.errors import HaltSignal, LimitReached, Paused, ResumeHalt, RunHalted, StepMismatch
 from agentbook.base.ids import outside_key, subject_of
@@ -43,6 +43,7 @@ class _BlockWaits(QuestionsAndSleeps):
     def can_pause(self) -> bool:
         return False
 
+    @override
     async def _sleep_until(self, timer: Timer, name: str, caller: CodeTask) -> None:
         instant = wake_instant(timer)
         while self._services.clock.now() < instant:
@@ -50,9 +51,11 @@ class _BlockWaits(QuestionsAndSleeps):
             await self._services.clock.wait_until(instant)
             self._journal.check()
 
+    @override
     async def _stop_asking(self, id_: str) -> SubmittedAnswer | None:
         return await self._services.answer_so_far(id_)  # `pin_cancelled_calls` closes the question later
 
+    @override
     async def _observe_cancellation(self, id_: str, caller: CodeTask, execution: CodeExecution) -> None:
         self.note_cancelled(caller, id_)
 
@@ -79,10 +82,12 @@ class _BlockRunner(StepRunner):
         await super().perform(call._replace(function=outcome))
         return value
 
+    @override
     def _may_be_unrecorded(self, call: StepCall, *, entered: bool) -> bool:
         # A safe step outlives its cancelled caller, and is recorded.
         return call.policy.replay != "safe" and super()._may_be_unrecorded(call, entered=entered)
 
+    @override
     async def _wait_for_hold(self, call: StepCall, hold: Hold) -> None:
         if hold.until is not None and not hold.signals:
             await self._wait_in_place(call, hold.until, hold.reason)
@@ -91,6 +96,7 @@ class _BlockRunner(StepRunner):
         else:
             raise hold.error or hold.signals[0]
 
+    @override
     async def _wait_for_agent(self, call: StepCall, caller: CodeTask, signal: Paused) -> None:
         halt = halt_in(signal)
         if halt is not None:
@@ -98,6 +104,7 @@ class _BlockRunner(StepRunner):
             raise _error_for_user(halt, self._journal.writer.book)
         await asyncio.sleep(_POLL)
 
+    @override
     async def _deliver(
         self, caller: CodeTask, calls: Sequence[StepCall], ends: Sequence[StepOutcome], *, shielded: bool = False
     ) -> None:
@@ -134,6 +141,7 @@ class _BlockSteps(Steps):
     async def settle_overrides(self) -> None:
         await self.writer.flush()  # `_limit_overrides` of the previous block may still be writing
 
+    @override
     async def _leave(self, call: StepCall, running: InFlightStep) -> None:
         """Let a step continue when its caller is cancelled, as by the stop button, unless it runs in the caller."""
         if call.attached:
@@ -141,11 +149,13 @@ class _BlockSteps(Steps):
 
 
 class _BlockSagas(Sagas):
+    @override
     async def _pause_if_blocked(self, result: RollbackResult) -> bool:
         return False  # `SagaAborted` tells the user what blocks the rollback
 
 
 class _BlockMatcher(StepMatcher):
+    @override
     def _intent_fields(self, call: StepCall, name: str, function: str, execution: CodeExecution) -> dict[str, object]:
         """Add the fields by which `UnmatchedInBlock` relates a later block's calls to this step."""
         fields = super()._intent_fields(call, name, function, execution)
@@ -155,6 +165,7 @@ class _BlockMatcher(StepMatcher):
             fields["beside"] = beside
         return fields
 
+    @override
     def _check_reuse(self, call: StepCall, name: str, task: CodeTask) -> None:
         super()._check_reuse(call, name, task)
         execution = execution_of(task)
@@ -180,9 +191,11 @@ class BlockRuntime(WorkflowRuntime):
         super().__init__(journal, replace(services, with_globals=True, shows_output=True))
         self._blocks: list[CodeExecution] = []
 
+    @override
     def _join_turn(self) -> None:
         """Do nothing, because a block makes no positional calls."""
 
+    @override
     def _check_loop(self) -> None:
         """Accept any loop, because a block's code has its own."""
 
@@ -193,6 +206,7 @@ class BlockRuntime(WorkflowRuntime):
     async def idle(self, *, ends: bool = True, then: str = "") -> None:
         await super().idle(ends=False, then=then)  # a block need not reach every recorded call
 
+    @override
     def _check_for_edits(self, call: StepCall, step: NamedStep, name: str, *, may_rerun: bool) -> StepCall:
         """Let a safe step run again if its function was edited. Warn if a value of other code must stay."""
         is_open = not self.checks.ended and self.services.undoing is None

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from dataclasses import asdict, replace
 from numbers import Integral
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from agentbook import views
 from agentbook.base.errors import AgentbookError, UsageError
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from agentbook.views.graph.formats import Direction, Graph
     from agentbook.views.run_facts import RunFigures
 
-T = TypeVar("T")
 
 _LINES = 25
 
@@ -210,7 +209,7 @@ def read_figures(book: Book, runs: list[str]) -> dict[str, RunFigures]:
     return _read_each(book, "Counting tokens", figures_of, runs)
 
 
-def _read_each(
+def _read_each[T](
     book: Book,
     activity: str,
     read: Callable[[Connection, list[str]], Coroutine[Any, Any, dict[str, T]]],
@@ -223,7 +222,7 @@ def _read_each(
     return found
 
 
-def _in_batches(report: Report, activity: str, runs: list[T]) -> Iterator[list[T]]:
+def _in_batches[T](report: Report, activity: str, runs: list[T]) -> Iterator[list[T]]:
     """Yield the runs in batches, and report the progress between two batches."""
     for start in range(0, len(runs), _RUNS_AT_ONCE):
         if start:

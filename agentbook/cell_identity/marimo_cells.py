@@ -17,13 +17,11 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from html import escape
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from agentbook.base import codec
 from agentbook.base.errors import UsageError
 from agentbook.base.notices import one_message, redacted
-
-T = TypeVar("T")
 
 _POLL_SECONDS = 0.2
 _LONGEST_NAME = 48  # so that a try's suffix fits in a run id
@@ -130,7 +128,7 @@ class CellThread:
         self._thread = sys.modules["marimo"].Thread(target=self._serve, name="agentbook-marimo", daemon=True)
         self._thread.start()
 
-    def submit(self, function: Callable[[], T]) -> Future[T]:
+    def submit[T](self, function: Callable[[], T]) -> Future[T]:
         future = Future[T]()
         self._work.put((future, function))
         return future

@@ -244,7 +244,7 @@ class _Thread:
         answer = await self._book.core.service.acall(finding)
         return answer is not None and answer.by == self._caller.name
 
-    async def events(self) -> AsyncGenerator[list[ui.BaseEvent], None]:
+    async def events(self) -> AsyncGenerator[list[ui.BaseEvent]]:
         ids: dict[str, Any] = {"thread_id": self._body.thread_id, "run_id": self._body.run_id}
         chat = _Chat(self.run, self._body.messages, self._sent, self._caller)
         started = ui.RunStartedEvent(**ids, protocol_version=ui.PROTOCOL_VERSION)
@@ -364,7 +364,7 @@ def _content_part(part: ui.ContentPart) -> str | Image:
             raise Refused(422, "unsupported_content", f"Cannot pass on a {part.type}: send text, and images as data.")
 
 
-async def _encoded(run: str, batches: AsyncGenerator[list[ui.BaseEvent], None]) -> Chunks:
+async def _encoded(run: str, batches: AsyncGenerator[list[ui.BaseEvent]]) -> Chunks:
     encode = EventEncoder().encode
     try:
         async with aclosing(batches):

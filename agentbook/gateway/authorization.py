@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from fastapi import APIRouter, Depends, Request
 from fastapi.dependencies.models import Dependant
@@ -13,8 +13,6 @@ from agentbook.book import Book
 from agentbook.gateway.problems import Refused
 from agentbook.gateway.tokens import CALLER, Grant, Right
 
-T = TypeVar("T")
-
 _BEARER = HTTPBearer(
     scheme_name="token",
     description="The value after `#token=` in a link from `agentbook serve` or `agentbook token`.",
@@ -22,7 +20,7 @@ _BEARER = HTTPBearer(
 )
 
 
-def one_per_app(make: Callable[[Book], T]) -> Callable[[Request], Coroutine[Any, Any, T]]:
+def one_per_app[T](make: Callable[[Book], T]) -> Callable[[Request], Coroutine[Any, Any, T]]:
     """Return a dependency whose value is created on first use, because a mounted app has no lifespan events."""
 
     async def shared(request: Request) -> T:

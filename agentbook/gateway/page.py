@@ -11,7 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Generator
 from contextlib import closing, contextmanager
 from functools import partial
-from typing import Annotated, Generic, Literal, TypeVar
+from typing import Annotated, Literal
 
 from fastapi import APIRouter, Depends, Query, Response
 from fastapi.concurrency import run_in_threadpool
@@ -46,7 +46,6 @@ _BEHIND_SECONDS = 30.0
 
 _MEDIA_TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css"}  # Windows may guess others
 
-Follower = TypeVar("Follower", RunViews, LiveRuns)
 ViewName = Literal["card", "dashboard"]
 
 
@@ -74,7 +73,7 @@ class ViewMessage(BaseModel, extra="allow"):
     folded: bool = False
 
 
-class _Shared(Generic[Follower]):
+class _Shared[Follower: (RunViews, LiveRuns)]:
     """Reference-counted followers, by key. Used only on the service loop."""
 
     def __init__(self, make: Callable[[str], Follower]) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from dataclasses import asdict, replace
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 from urllib.parse import quote
 
 from fastapi.concurrency import run_in_threadpool
@@ -35,9 +35,6 @@ from agentbook.gateway import bodies
 from agentbook.gateway.bodies import InputState, JournalPage, Pending, RunPage, RunState
 from agentbook.jetstream.client.connection import Connection
 from agentbook.reuse.forks import ForkChange
-
-T = TypeVar("T")
-P = ParamSpec("P")
 
 _PAGE_BYTES = 8 * 1024 * 1024
 _SETTLED_AT = {
@@ -125,7 +122,9 @@ async def handle(book: Book, run: str) -> Run:
     return Run(book, run)
 
 
-async def execute(book: Book, run: str, command: operations.Command[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+async def execute[**P, T](
+    book: Book, run: str, command: operations.Command[P, T], *args: P.args, **kwargs: P.kwargs
+) -> T:
     await handle(book, run)
     return await book.core.service.acall(command(book.core, run, *args, **kwargs))
 

@@ -32,7 +32,7 @@ from agentbook.views.events import StreamEvent
 
 router = APIRouter(tags=["journal"])
 
-Chunks = AsyncGenerator[bytes, None]
+Chunks = AsyncGenerator[bytes]
 
 # Client generators read this as the schema of the whole body, validators as that of each event.
 _STREAM = {"type": ["string", "object"]}

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import aclosing
 from itertools import takewhile
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from agentbook.base.concurrency import discard_error, stop_tasks
 from agentbook.base.errors import JournalError
@@ -28,7 +28,6 @@ from agentbook.jetstream.client.streams import JOURNAL
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 Until = Callable[[Connection, str], Awaitable[object]]
 """An async function that returns when a subscription should end. Records stored by then are still delivered."""
@@ -245,7 +244,7 @@ class Subscriber:
         return [entry.record for entry in entries if not isinstance(entry.record, JournalError)]
 
 
-def start_task(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def start_task[T](work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a task whose error asyncio does not log: once the book closes, no reader is left to retrieve it."""
     task = asyncio.create_task(work)
     task.add_done_callback(discard_error)

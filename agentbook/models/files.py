@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from base64 import b64decode, urlsafe_b64decode
 from pathlib import Path
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 from urllib.parse import urlsplit
 
 from pydantic import BaseModel, ConfigDict, model_validator
@@ -93,7 +93,7 @@ class File(BaseModel):
         return f"File({self})"
 
 
-Attachment: TypeAlias = Image | File
+Attachment = Image | File
 """What a model receives beside the text of a message."""
 
 

@@ -8,7 +8,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, cast
 
 from pydantic import (
     BaseModel,
@@ -27,9 +27,6 @@ from agentbook.base import codec
 from agentbook.base.errors import ConfigError, ModelError
 from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal.records import ErrorInfo, Interruption
-
-T = TypeVar("T")
-
 
 FINAL_ANSWER = "final_answer"
 """The name of the tool through which a model returns structured output."""
@@ -167,7 +164,7 @@ def with_detected_type(url: str) -> str | None:
     return None if kind is None else data_url(kind, data)
 
 
-def well_formed(value: T) -> T:
+def well_formed[T](value: T) -> T:
     """Make a string or JSON value valid UTF-8: join surrogate pairs, and replace lone surrogates with U+FFFD."""
     result: object = value
     if isinstance(result, str) and not result.isascii():

@@ -98,13 +98,13 @@ class ScriptedModel(DeclaredModel):
         """
         return await collect_reply(self._generate(request, None), request.replies, self.name)
 
-    async def stream(self, request: ModelRequest) -> AsyncGenerator[Answer, None]:
+    async def stream(self, request: ModelRequest) -> AsyncGenerator[Answer]:
         """Like `respond`, but yield the text word by word before the reply."""
         async with aclosing(self._generate(request, self._pace)) as pieces:
             async for piece in pieces:
                 yield piece
 
-    async def _generate(self, request: ModelRequest, pace: float | None) -> AsyncGenerator[Answer, None]:
+    async def _generate(self, request: ModelRequest, pace: float | None) -> AsyncGenerator[Answer]:
         index = request.replies
         self._received.append(request)
         failure = self._failures[index].pop(0) if self._failures.get(index) else None
@@ -120,7 +120,7 @@ class ScriptedModel(DeclaredModel):
         if callable(answer):
             answer = answer(request)
             if inspect.isasyncgen(answer):
-                async with aclosing(cast("AsyncGenerator[Answer, None]", answer)) as pieces:
+                async with aclosing(cast("AsyncGenerator[Answer]", answer)) as pieces:
                     async for piece in pieces:
                         yield piece
                 return

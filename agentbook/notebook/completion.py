@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import agentbook
 from agentbook.agents.authoring import BaseAgent
@@ -30,8 +30,6 @@ _VALUES: dict[str, tuple[str, ...]] = {
     "--status": tuple(word.replace(" ", "_") for word in STATUSES),
 }
 _OPTION = re.compile(r"(?<![\w-])--?[a-z][a-z-]*")
-
-T = TypeVar("T")
 
 
 def completions(magic: str, usage: str, rest: str, names: dict[str, Any]) -> list[str]:
@@ -79,7 +77,7 @@ def _runs() -> list[str]:
     return [info.id for info in found]
 
 
-def _lookup(query: Callable[[Book], Coroutine[Any, Any, T]]) -> T | None:
+def _lookup[T](query: Callable[[Book], Coroutine[Any, Any, T]]) -> T | None:
     if not open_books:  # a key press must not start a server
         return None
     with suppress(AgentbookError, TimeoutError):

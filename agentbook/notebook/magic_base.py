@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from IPython.core.error import UsageError
 from IPython.core.magic import (
@@ -32,7 +32,6 @@ from agentbook.notebook.cell_requests import (
 from agentbook.notebook.magic_lines import Arguments
 from agentbook.notebook.variables import Part, expand, expand_id, expand_line, user_variables
 
-T = TypeVar("T")
 Method = Callable[..., object]
 
 
@@ -131,7 +130,7 @@ class AgentbookMagics(Magics):
         request = CellRequest(named.book, magic_name, text, self.expanded_id(word))
         return request, request.address(named)
 
-    def assign(self, value: T, name: str | None) -> T:
+    def assign[T](self, value: T, name: str | None) -> T:
         """Return a magic's value, after assigning it to the variable of `-o NAME`."""
         if name is not None:
             self.user_namespace[name] = value

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import cached_property
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from pydantic_core import from_json, to_json
 
@@ -21,10 +21,6 @@ from agentbook.models import AssistantMessage, Message, ModelReply, ModelRequest
 from agentbook.models.model import BlockCall, as_recorded, requesting_run
 from agentbook.models.plain_values import as_read
 from agentbook.recordings.exchanges import AnyExchange, BlockExchange, Exchange, Json
-
-Payload = TypeVar("Payload", ModelRequest, ModelReply)
-Reply = TypeVar("Reply", ModelReply, AssistantMessage)
-Found = TypeVar("Found", bound=AnyExchange)
 
 _RESTART_NOTICE = re.compile(rf"\\+n{re.escape(RESTARTED)}.*?{re.escape(AFTER_RESTART)}")
 
@@ -60,7 +56,9 @@ class Matcher:
     def _replies(self) -> dict[str, list[Exchange]]:
         return _by_request(self._exchanges)
 
-    def _find(self, by_request: dict[str, list[Found]], request: Json, run: str, number: int = 0) -> Found | None:
+    def _find[Found: AnyExchange](
+        self, by_request: dict[str, list[Found]], request: Json, run: str, number: int = 0
+    ) -> Found | None:
         """Return the exchange of an equal request, if there is one. `number` counts the run's earlier equal ones."""
         # Outside a run, the request may belong to any recorded run.
         keys = (_match_key(request, root) for root in ([run] if run else self._roots))
@@ -79,7 +77,7 @@ class Matcher:
             )
         return self._choose(found, key, run)
 
-    def _choose(self, found: list[Found], key: str, run: str) -> Found:
+    def _choose[Found: AnyExchange](self, found: list[Found], key: str, run: str) -> Found:
         """Choose by run id, then the recorded run that has answered before, then by sub-agent path and order."""
         for recorded_run in (run, self._followed.get(run)):
             own = [exchange for exchange in found if exchange.run == recorded_run]
@@ -188,7 +186,7 @@ class Matcher:
         return self._changed("has no reply to this request", [_fields(nearest.request)], _fields(request))
 
 
-def _by_request(exchanges: Iterable[Found]) -> dict[str, list[Found]]:
+def _by_request[Found: AnyExchange](exchanges: Iterable[Found]) -> dict[str, list[Found]]:
     found: dict[str, list[Found]] = {}
     for exchange in exchanges:
         found.setdefault(_match_key(_request_of(exchange), exchange.run), []).append(exchange)
@@ -229,7 +227,7 @@ def _comparable(request: str, run: str) -> str:
     return masked_keys(_RESTART_NOTICE.sub("", request), run)
 
 
-def without_time(reply: Reply) -> Reply:
+def without_time[Reply: (ModelReply, AssistantMessage)](reply: Reply) -> Reply:
     """Return a reply without the time at which it arrived."""
     if reply.provider is None:
         return reply
@@ -257,7 +255,7 @@ def renamed_keys(text: str, old: str, new: str, book: str) -> str:
     return _keys_of(old).sub(new_prefix, text)
 
 
-def renamed(payload: Payload, old: str, new: str, book: str) -> Payload:
+def renamed[Payload: (ModelRequest, ModelReply)](payload: Payload, old: str, new: str, book: str) -> Payload:
     if not old or not new:
         return payload
     text = to_json(payload).decode()

@@ -66,7 +66,7 @@ class RecordedModel:
         """Return the recorded reply. Raises `NotRecorded`, with the changed field, if the request was not recorded."""
         return self._matcher.reply_to(request, requesting_run())
 
-    async def stream(self, request: ModelRequest) -> AsyncGenerator[str | ModelReply, None]:
+    async def stream(self, request: ModelRequest) -> AsyncGenerator[str | ModelReply]:
         """Yield the recorded reply's text and then the reply. Raises the same errors as `respond`."""
         reply = self._matcher.reply_to(request, requesting_run())
         if self._pace is not None and reply.text:

@@ -102,11 +102,11 @@ TYPED = """
 import datetime
 import enum
 from dataclasses import dataclass
+from typing import TypedDict
 
 import pydantic_ai
 from pydantic import BaseModel
 from pydantic_ai.models.function import FunctionModel
-from typing_extensions import TypedDict
 from agentbook import PydanticAgent
 
 class Resolution(BaseModel):

@@ -5,7 +5,7 @@ from collections import namedtuple
 from dataclasses import dataclass, field, fields, is_dataclass
 from datetime import datetime, time
 from functools import cached_property
-from typing import Annotated, Any, Generic, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple
 
 from pydantic import (
     BaseModel,
@@ -151,10 +151,7 @@ class Climate(BaseModel):
     now: Celsius
 
 
-T = TypeVar("T")
-
-
-class Box(BaseModel, Generic[T]):
+class Box[T](BaseModel):
     content: T
 
 

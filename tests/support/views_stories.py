@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 from pydantic import JsonValue
 
@@ -36,8 +35,6 @@ from agentbook.views.run_facts import RunFacts
 
 FRONT_END = Path(__file__).parents[2] / "widgets" / "tests"
 
-E = TypeVar("E", bound=Envelope)
-
 
 class Story:
     """Writes one journal: each call appends a record under the newest claim and returns it."""
@@ -48,7 +45,7 @@ class Story:
         self.iteration, self.attempt = 0, 1
         self.holder, self.n, self.dispatch = "", 0, 0
 
-    def add(self, record: E, claim: str | None = None) -> E:
+    def add[E: Envelope](self, record: E, claim: str | None = None) -> E:
         stamped = record.stamped(
             run=self.run,
             step="agent",

@@ -111,7 +111,6 @@ STANDARD_LIBRARY = {
     "os.environ._data": "a miss in `os.environ` is slow, and one variable is checked for each record",
     "subprocess.Popen._handle": "Windows needs a process's handle to add the process to a job",
     "sys._base_executable": "on Windows, the `python` of a virtual environment only launches this interpreter",
-    "typing.Protocol._is_protocol": "`typing.is_protocol` needs Python 3.13",
 }
 
 PYDANTIC_AI = {

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 from agentbook.adapters import as_steps
 from agentbook.adapters.as_steps import SAFE, named_step
@@ -25,9 +25,7 @@ from agentbook.durable.journal.block_steps import REJECTED
 from agentbook.durable.journal.records import Answer, Role
 from agentbook.durable.journal.redaction import LocalRedactor
 
-P = ParamSpec("P")
-T = TypeVar("T")
-Work = Callable[[], Awaitable[T]]
+type Work[T] = Callable[[], Awaitable[T]]
 
 
 class StepNames:
@@ -174,7 +172,7 @@ class SessionSteps:
             if task.cancelling() > cancellations:
                 raise asyncio.CancelledError  # an unsafe step ran to its end meanwhile
 
-    async def safe_step(self, name: str, work: Work[T], operation: str, made_by: Provenance | None = None) -> T:
+    async def safe_step[T](self, name: str, work: Work[T], operation: str, made_by: Provenance | None = None) -> T:
         """Run the next internal step called `name`. The arguments are as for `AgentSession.step`."""
         name = self.names.take(name)
         if self.run.checks.ended and name not in self.run.facts.steps:
@@ -182,7 +180,7 @@ class SessionSteps:
         role = Role(kind="internal", name=operation)
         return cast("T", await self.perform(name, WithRole(work, role), made_by=made_by))
 
-    async def record(self, name: str, value: T) -> T:
+    async def record[T](self, name: str, value: T) -> T:
         return await self.safe_step(name, returning(value), operation="")
 
     async def ask(self, id_: str, prompt: str | CallToApprove, schema: object) -> Answer:
@@ -197,7 +195,7 @@ class SessionSteps:
         since = self.run.execution.since
         return not self.run.checks.ended and self.run.facts.seen_error(name, since, pinned_before) is None
 
-    async def on_run_loop(self, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def on_run_loop[**P, T](self, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
         with self.redactor.activated():
             if self.block is not None:
                 # Not detached: tools use what the caller holds open, such as the connection to an MCP server.

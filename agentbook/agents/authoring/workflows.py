@@ -7,7 +7,7 @@ import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_type_hints
+from typing import TYPE_CHECKING, Any, get_type_hints
 
 from pydantic import JsonValue, PydanticUserError, TypeAdapter, ValidationError
 
@@ -23,11 +23,9 @@ from agentbook.durable.runs.retries import RetryPolicy
 if TYPE_CHECKING:
     from agentbook.durable.calls.named.workflow_context import WorkflowContext
 
-Context = TypeVar("Context", contravariant=True)
-
 
 @dataclass(frozen=True, eq=False)
-class Handler(Declared, Generic[Context]):
+class Handler[Context](Declared):
     """A function declared with `handler`, which documents the attributes. Calling it calls the plain function."""
 
     name: str
@@ -48,7 +46,7 @@ class Handler(Declared, Generic[Context]):
         return {"name": ["handler", self.name], "code": self.function}
 
 
-def handler(
+def handler[Context](
     type: str,  # noqa: A002 - the standard term
     *,
     retry: RetryPolicy | None = None,

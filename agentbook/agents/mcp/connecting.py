@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import IO, Any, TypeVar, cast
+from typing import IO, Any, cast
 from urllib.parse import urlsplit
 from weakref import WeakKeyDictionary
 
@@ -40,8 +40,6 @@ from agentbook.base.errors import NotStarted, ToolError
 from agentbook.durable.journal.error_outcomes import names_interruption
 from agentbook.models import File, Image
 from agentbook.models.plain_values import as_text, replace_attachments
-
-T = TypeVar("T")
 
 _CONNECT_SECONDS = 30.0
 _LOGIN_SECONDS = 300.0  # an `auth` object may wait for the user to sign in
@@ -245,7 +243,7 @@ class _Session:
         except (ServerGone, NotStarted) as error:
             self._client.set_exception(error)
 
-    async def ask(self, request: Callable[[Client], Awaitable[T]], *, again: bool) -> T:
+    async def ask[T](self, request: Callable[[Client], Awaitable[T]], *, again: bool) -> T:
         was_open = self._client.done()
         self._calls += 1
         try:
@@ -278,7 +276,7 @@ class _Session:
             gone.asked = False
             raise
 
-    async def _send(self, request: Callable[[Client], Awaitable[T]], *, lost_on_400: bool) -> T:
+    async def _send[T](self, request: Callable[[Client], Awaitable[T]], *, lost_on_400: bool) -> T:
         """Send one request, and retire the session if the request shows it to be lost.
 
         Args:
@@ -320,7 +318,7 @@ class Link:
         self._server = server
         self._session: _Session | None = None
 
-    async def ask(self, request: Callable[[Client], Awaitable[T]], *, again: bool) -> T:
+    async def ask[T](self, request: Callable[[Client], Awaitable[T]], *, again: bool) -> T:
         """Send a request. If the session turns out to be lost, send it once more in a new one, unless it may have run.
 
         Args:

@@ -16,7 +16,7 @@ import threading
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import IO, NamedTuple, TypeVar
+from typing import IO, NamedTuple
 
 import psutil
 
@@ -38,8 +38,6 @@ from agentbook.base.errors import JournalError
 from agentbook.base.fork_server import ChildProgram, Forked, ForkServer, send_json
 from agentbook.base.state.values import Objects, Packed, StoredValue, Values, digest_of, parts_of
 from agentbook.durable.journal.redaction import Redactor
-
-T = TypeVar("T")
 
 Guard = Forked | subprocess.Popen[bytes]
 
@@ -294,5 +292,5 @@ def _checked(stored: StoredValue, objects: Objects) -> Packed:
         raise ValueError("a value is incomplete") from None
 
 
-def in_thread(function: Callable[..., T], *args: object) -> asyncio.Future[T]:
+def in_thread[T](function: Callable[..., T], *args: object) -> asyncio.Future[T]:
     return asyncio.wrap_future(start_thread(function, *args))

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, Concatenate, Literal, ParamSpec, TypeVar
+from typing import Any, Concatenate, Literal
 
 from agentbook.agents.worker.turn import Turn
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.runs.inputs import Placed
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def _forward(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+def _forward[**P, T](method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
     @functools.wraps(method)
     def call(self: Any, *args: P.args, **kwargs: P.kwargs) -> T:
         # By name, because a subclass may override the method.

@@ -10,7 +10,6 @@ This package is internal. Import public names from `agentbook`.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 import pydantic
 
@@ -41,10 +40,8 @@ _PYDANTIC_VERSION = tuple(map(int, pydantic.VERSION.split(".")[:2]))
 DEFER_BUILD = _PYDANTIC_VERSION >= (2, 14)
 """Whether models are built on first use, which shortens the import. Before pydantic 2.14 that is not thread-safe."""
 
-M = TypeVar("M", bound=pydantic.BaseModel)
 
-
-def replaced(model: M, changes: Mapping[str, object]) -> M:
+def replaced[M: pydantic.BaseModel](model: M, changes: Mapping[str, object]) -> M:
     """Like ``model.model_copy(update=changes)`` at twice the speed, for a model without extra or private fields."""
     copy = object.__new__(type(model))
     state = {

@@ -124,7 +124,7 @@ def _class_error(cls: type) -> str:
         or inspect.isabstract(cls)
         or cls.__module__ in ("numbers", "collections.abc")
         or hasattr(cls, "__await__")
-        or getattr(cls, "_is_protocol", False)
+        or typing.is_protocol(cls)
         or hasattr(cls, "__required_keys__")
     )
     serializable = (

@@ -6,12 +6,9 @@ import os
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import TypeVar
 
 from agentbook.base import system
 from agentbook.base.errors import UsageError, ValueNotJournalable
-
-T = TypeVar("T")
 
 FILE = "./"
 """The start of each name that stands for a file. Every other name is a variable."""
@@ -110,7 +107,7 @@ def is_storable_folder(path: Path) -> bool:
     return path.name not in _IGNORED and not path.is_symlink() and path.is_dir()
 
 
-def without_internal(values: Mapping[str, T]) -> dict[str, T]:
+def without_internal[T](values: Mapping[str, T]) -> dict[str, T]:
     """Return the variables and files of a state or of its changes, as users and tools see them."""
     return {name: value for name, value in values.items() if name not in INTERNAL}
 

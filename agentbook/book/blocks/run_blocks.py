@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from datetime import datetime, timedelta
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Self
 
 from agentbook.base.errors import ConfigError, HeldElsewhere, JournalError, ResumeHalt, RollingBack, RunHalted
 from agentbook.base.ids import check_run_id
@@ -53,11 +53,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _PLAIN = re.compile(r"[A-Za-z0-9_-]{1,48}")
-
-P = ParamSpec("P")
 
 
 class _Proxy:
@@ -68,7 +65,7 @@ class _Proxy:
         self._target = target
 
     @staticmethod
-    def _forwarded(
+    def _forwarded[**P, T](
         method: Callable[Concatenate[Any, P], Awaitable[T]],
     ) -> Callable[Concatenate[_Proxy, P], Coroutine[Any, Any, T]]:
         @functools.wraps(method)
@@ -79,7 +76,7 @@ class _Proxy:
         return call
 
     @staticmethod
-    def _forwarded_wait(
+    def _forwarded_wait[**P, T](
         method: Callable[Concatenate[WorkflowContext, P], Awaitable[T]],
     ) -> Callable[Concatenate[_Proxy, P], Coroutine[Any, Any, T]]:
         waiting = _Proxy._forwarded(method)
@@ -92,7 +89,7 @@ class _Proxy:
         return call
 
 
-def _of_handle(method: Callable[Concatenate[Run, P], T]) -> Callable[Concatenate[BlockContext, P], T]:
+def _of_handle[**P, T](method: Callable[Concatenate[Run, P], T]) -> Callable[Concatenate[BlockContext, P], T]:
     @functools.wraps(method)
     def call(self: BlockContext, *args: P.args, **kwargs: P.kwargs) -> T:
         return method(self.handle, *args, **kwargs)
@@ -168,7 +165,7 @@ class BlockContext(_Proxy):
         """See `WorkflowContext.now`."""
         return self._block.execution.clock.now
 
-    async def as_completed(self, name: str, *tasks: Task) -> AsyncGenerator[Completed, None]:
+    async def as_completed(self, name: str, *tasks: Task) -> AsyncGenerator[Completed]:
         """See `WorkflowContext.as_completed`."""
         with code_of(self._block.task):
             order = self._workflow.as_completed(name, *tasks)
@@ -357,7 +354,7 @@ async def _visit(book: Book, run: str, agent: str, initial: InitialState | None)
         await asyncio.wrap_future(own)
 
 
-async def _when_free(
+async def _when_free[T](
     core: Core, run: str, enter: Callable[[], Coroutine[Any, Any, T]], takeover: str, *, wait: bool
 ) -> T:
     while True:

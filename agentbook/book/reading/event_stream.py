@@ -45,7 +45,7 @@ _SUB_AGENT_KINDS = ("question", "answer", "unanswered", "resolved")
 """The events of sub-agents that appear in a run's stream. Their halts appear as halts of the run itself."""
 
 
-async def records(core: Core, run: str, start: int) -> AsyncGenerator[list[Record], None]:
+async def records(core: Core, run: str, start: int) -> AsyncGenerator[list[Record]]:
     subscriber = Subscriber(core.connection, run, start, until=until_over)
     try:
         while batch := await core.service.acall(subscriber.next()):
@@ -57,7 +57,7 @@ async def records(core: Core, run: str, start: int) -> AsyncGenerator[list[Recor
 
 async def events(
     core: Core, run: str, until: Until = until_over, read: Read = codec.shown
-) -> AsyncGenerator[list[StreamEvent], None]:
+) -> AsyncGenerator[list[StreamEvent]]:
     """Yield batches of a run's past and new events until `until` returns. `read` decodes the run's output."""
     stream = _Stream(core.connection, run, until, read)
     try:

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from agentbook.base import system
 from agentbook.base.optional_libraries import ipython_display
@@ -16,8 +16,6 @@ from agentbook.book.runtime.front_end import KernelCell
 from agentbook.book.runtime.loop_thread import LoopThread
 from agentbook.durable.runs.run_index import Report, no_report
 from agentbook.views import words
-
-T = TypeVar("T")
 
 REFRESH_SECONDS = 0.5
 """The time between two updates. A read that takes less than twice as long shows nothing."""
@@ -59,14 +57,14 @@ def throttled(draw: Draw, describe: Describe) -> Report:
     return report
 
 
-def reporting(report: Report, activity: str, runs: Sequence[T]) -> Iterator[T]:
+def reporting[T](report: Report, activity: str, runs: Sequence[T]) -> Iterator[T]:
     """Yield each run, and report how many the caller has finished."""
     for done, run in enumerate(runs):
         report(activity, done, len(runs))
         yield run
 
 
-def call_reporting(service: LoopThread, read: Callable[[Report], Coroutine[Any, Any, T]], report: Report) -> T:
+def call_reporting[T](service: LoopThread, read: Callable[[Report], Coroutine[Any, Any, T]], report: Report) -> T:
     """Run `read` on the service loop. Report its progress on the caller's thread, whose output belongs to the cell."""
     latest: tuple[str, int, int] | None = None
 

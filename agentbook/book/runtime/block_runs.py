@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from dataclasses import replace
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from agentbook.agents.worker.event_loops import Loops
@@ -39,8 +39,6 @@ from agentbook.durable.runs.timers import now_of
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-P = ParamSpec("P")
 
 Handled = tuple[object, NamedStep]
 
@@ -202,6 +200,8 @@ class BlockRuns:
                 log.info("Could not release run %s: %s", run, outcome)
 
 
-async def as_task(caller: CodeTask, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+async def as_task[**P, T](
+    caller: CodeTask, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+) -> T:
     with code_of(caller):
         return await method(*args, **kwargs)

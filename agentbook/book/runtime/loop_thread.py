@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Coroutine, Generator
 from contextlib import contextmanager
 from contextvars import Context, copy_context
 from types import FrameType
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from agentbook.base import system
 from agentbook.base.errors import JournalUnavailable, UsageError
@@ -35,8 +35,6 @@ from agentbook.jetstream.client.refusals import NotConnected
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-P = ParamSpec("P")
 
 _here = threading.local()
 system.after_fork(lambda: vars(_here).clear())  # a child that a tool forks has no loop thread
@@ -79,7 +77,7 @@ class LoopThread:
         """True in a forked child, which inherits this object but not its thread."""
         return self._pid != os.getpid()
 
-    def submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+    def submit[T](self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Schedule a coroutine on the loop. Raises `UsageError` if the loop is closed, or inherited from a parent."""
         if self.inherited:
             work.close()
@@ -105,7 +103,7 @@ class LoopThread:
                 raise
             raise closed() from None
 
-    async def _while_open(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _while_open[T](self, work: Coroutine[Any, Any, T]) -> T:
         try:
             with contextlib.closing(work):  # it may never start
                 return await work
@@ -114,7 +112,7 @@ class LoopThread:
                 raise closed() from None
             raise
 
-    def call(self, function: Callable[P, Coroutine[Any, Any, T]], *args: P.args, **kwargs: P.kwargs) -> T:
+    def call[**P, T](self, function: Callable[P, Coroutine[Any, Any, T]], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a coroutine function on the loop and block until it returns. Not allowed on the book's own loops."""
         refuse_on_our_loops("This method of Book or Run")
         future = self.submit(function(*args, **kwargs))
@@ -125,7 +123,7 @@ class LoopThread:
             future.cancel()
             raise
 
-    def call_polling(self, function: Callable[[], Coroutine[Any, Any, T]], poll: Callable[[], None]) -> T:
+    def call_polling[T](self, function: Callable[[], Coroutine[Any, Any, T]], poll: Callable[[], None]) -> T:
         """Block like `call`, and call `poll` on the caller's thread several times a second, and at the end."""
         refuse_on_our_loops("This method of Book or Run")
         future = self.submit(function())
@@ -140,7 +138,7 @@ class LoopThread:
         finally:
             future.cancel()
 
-    async def acall(self, work: Coroutine[Any, Any, T]) -> T:
+    async def acall[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the loop and await it from another loop. Cancelling the caller cancels the work."""
         if self.closing:  # a stopping loop would accept the work and never run it
             work.close()
@@ -189,7 +187,7 @@ class LoopThread:
             self.loop.close()
 
 
-def waited(future: concurrent.futures.Future[T], *, lasting_after: float = _LASTING_SECONDS) -> T:
+def waited[T](future: concurrent.futures.Future[T], *, lasting_after: float = _LASTING_SECONDS) -> T:
     """Like `future.result()`, but interruptible by Ctrl-C and the stop button on every platform."""
     try:
         with waiting_for_book(lasting_after):
@@ -222,7 +220,7 @@ def on_our_loops() -> bool:
     return getattr(_here, "loop_thread", None) is not None
 
 
-def call_on_user_loop(function: Callable[[], Coroutine[Any, Any, T]]) -> T:
+def call_on_user_loop[T](function: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Run a coroutine function on a user loop of its own, without a book, and block until it returns."""
     loop = system.loop_for_a_thread(UserLoop)
     thread = LoopThread("agentbook-user", loop, loop.suspended_tasks)
@@ -313,7 +311,7 @@ def stop_button(message: str) -> Generator[Callable[[], bool]]:
         raise interrupted(message) from None
 
 
-async def awaited(
+async def awaited[T](
     future: concurrent.futures.Future[T],
     detached: str,
     *,

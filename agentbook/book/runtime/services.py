@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate
 
 from pydantic import ValidationError
 
@@ -30,10 +30,8 @@ from agentbook.jetstream.server.embedded import Lease
 if TYPE_CHECKING:
     from agentbook.views.run_facts import RefusedWrite
 
-T = TypeVar("T")
-P = ParamSpec("P")
 
-_NeedsConnection = Callable[Concatenate[Connection, P], Coroutine[Any, Any, T]]
+type _NeedsConnection[**P, T] = Callable[Concatenate[Connection, P], Coroutine[Any, Any, T]]
 
 _RUNS = 1000
 """The maximum number of runs whose fenced holders are remembered."""
@@ -123,11 +121,11 @@ class Runtime:
     def embedded(self) -> bool:
         return self.lease is not None
 
-    def call(self, function: _NeedsConnection[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def call[**P, T](self, function: _NeedsConnection[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run ``function(connection, …)`` on the service loop, and block until it returns."""
         return self.service.call(function, self.connection, *args, **kwargs)
 
-    async def acall(self, function: _NeedsConnection[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def acall[**P, T](self, function: _NeedsConnection[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run ``function(connection, …)`` on the service loop, and await it from another loop."""
         return await self.service.acall(function(self.connection, *args, **kwargs))
 

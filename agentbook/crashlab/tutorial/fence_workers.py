@@ -6,7 +6,6 @@ the stack. The grader therefore needs no threads, and the function must be deter
 
 from __future__ import annotations
 
-import dis
 import sys
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence
@@ -145,9 +144,7 @@ class Watchdog:
             self._stopped_at = error("calls sleep, but the exercise has no clock: the other worker may be dead")
         if event == "call" and "input" in frame.f_code.co_names:
             self._stopped_at = error("uses `input`, but it runs thousands of times and cannot wait for the keyboard")
-        # Python 3.11 reports no line for an instruction that jumps to itself, as in `while True: pass`.
-        frame.f_trace_opcodes = sys.version_info < (3, 12)
-        if event == "line" or (event == "opcode" and _jumps_to_itself(frame)):
+        if event == "line":
             self._lines = self._lines + 1
             self._line = frame.f_lineno
             if self._lines > MAX_LINES and not self._stopped_at:
@@ -161,10 +158,6 @@ class Watchdog:
         if self._running:
             sys.settrace(self._trace)
             frame.f_trace = self._trace
-
-
-def _jumps_to_itself(frame: FrameType) -> bool:
-    return frame.f_code.co_code[frame.f_lasti : frame.f_lasti + 2] == bytes([dis.opmap["JUMP_BACKWARD"], 1])
 
 
 def next_move(work: Caller, features: Sequence[str], replies: Replies) -> Move:

@@ -120,7 +120,7 @@ class Clerk(Agent):
             await asyncio.sleep(10 * delay)
             return f"paid {_money(dollars)}"
 
-        async def scripted(request: ModelRequest) -> AsyncGenerator[str | list[ToolCall], None]:
+        async def scripted(request: ModelRequest) -> AsyncGenerator[str | list[ToolCall]]:
             text, calls = _reply(request.messages)
             await asyncio.sleep(15 * delay)  # time for the card to appear, or for a replay to be seen
             for word in words(text):

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, cast
 from agentbook.base.optional_libraries import as_written
 
 _IGNORED = frozenset({"NOP", "EXTENDED_ARG", "NOT_TAKEN", "PUSH_NULL"})
-_SYNONYMS = {"LOAD_METHOD": "LOAD_ATTR", "LOAD_FAST_BORROW": "LOAD_FAST", "LOAD_FAST_CHECK": "LOAD_FAST"}
+_SYNONYMS = {"LOAD_FAST_BORROW": "LOAD_FAST", "LOAD_FAST_CHECK": "LOAD_FAST"}
 _PAIR = re.compile(r"(\w+_FAST(?:_BORROW)?)_(\w+_FAST(?:_BORROW)?)")
 """Two instructions of one line that the compiler has merged."""
 
@@ -118,8 +118,6 @@ def _operations(code: CodeType) -> Iterator[_Operation]:
         elif pair:
             for name, variable in zip(pair.groups(), op.argval, strict=True):
                 yield _Operation(op.offset, _SYNONYMS.get(name, name), variable)
-        elif op.opname == "KW_NAMES":  # Python 3.11 does not resolve this one
-            yield _Operation(op.offset, op.opname, code.co_consts[op.arg or 0])
         elif isinstance(op.argval, CodeType) and op.argval.co_name == "__annotate__":  # since Python 3.14
             yield _Operation(op.offset, "ANNOTATION", _words(list(dis.get_instructions(op.argval))))
         elif not _is_line_number(instructions, index):
@@ -127,7 +125,7 @@ def _operations(code: CodeType) -> Iterator[_Operation]:
 
 
 def _is_line_number(instructions: list[dis.Instruction], index: int) -> bool:
-    """Return whether an instruction loads the first line of a class, which Python 3.13 stores in the class."""
+    """Return whether an instruction loads the first line of a class, which Python stores in the class."""
     following = instructions[index + 1 : index + 2]
     return any(op.opname == "STORE_NAME" and op.argval == "__firstlineno__" for op in following)
 
@@ -138,8 +136,8 @@ def _annotations(instructions: list[dis.Instruction]) -> Iterator[tuple[int, int
         if op.opname == "LOAD_NAME" and op.argval == "__annotations__":
             yield _start_of_value(instructions, index), index
         elif op.opname == "MAKE_FUNCTION":
-            flags = op.arg or 0
-            for later in instructions[index + 1 : index + 5]:  # since Python 3.13, each flag has an instruction
+            flags = 0
+            for later in instructions[index + 1 : index + 5]:  # each flag has an instruction
                 if later.opname != "SET_FUNCTION_ATTRIBUTE":
                     break
                 flags |= later.arg or 0

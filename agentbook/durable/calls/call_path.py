@@ -33,7 +33,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from agentbook.base.errors import HaltSignal, Signal, ValueNotJournalable
 from agentbook.durable.calls import effect_keys
@@ -47,8 +47,6 @@ from agentbook.durable.journal import trust
 from agentbook.durable.journal.fenced_writer import Before, Writer
 from agentbook.durable.journal.unknown_outcomes import Start
 
-Outcome = TypeVar("Outcome")
-
 
 class FunctionResult(NamedTuple):
     """The value or exception of a call's function. `started` is False if the call was cancelled before that."""
@@ -59,7 +57,7 @@ class FunctionResult(NamedTuple):
     timed_out: bool = False
 
 
-class DurableCall(ABC, Generic[Outcome]):
+class DurableCall[Outcome](ABC):
     """One pass of an admitted call through its phases. A call that had to wait makes another pass, as a new object.
 
     A phase returns an outcome or a `Hold` to end the pass, or None to continue with the next phase.
@@ -161,7 +159,7 @@ class DurableCall(ABC, Generic[Outcome]):
             listener(self.writer.place.run, self.name, result.error)
         return await self.record_error(result.error, result)
 
-    async def record_key_wait(self, duplicate: effect_keys.Duplicate) -> None:
+    async def record_key_wait(self, duplicate: effect_keys.Duplicate) -> None:  # noqa: B027 - optional
         """Record that the call waits for its effect key. By default, a waiting call has no record."""
 
     @abstractmethod

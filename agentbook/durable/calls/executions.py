@@ -11,7 +11,7 @@ import socket
 from collections.abc import Callable, Container, Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 
 from pydantic import BaseModel, ValidationError
 
@@ -23,8 +23,6 @@ if TYPE_CHECKING:  # `%load_ext` imports this module, and must not wait for the 
     from agentbook.jetstream.client.connection import Connection
     from agentbook.jetstream.client.messages import Message
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _PROBE_SECONDS = 1.0
 
@@ -69,7 +67,7 @@ def prolong(calls: Iterable[Start]) -> ExitStack:
     return stack
 
 
-def prolonging(function: Callable[P, T]) -> Callable[P, T]:
+def prolonging[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Wrap a function for another thread, so that the calls around the current code are executing while it runs."""
     calls = executing_calls()
     if not calls:

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
-from typing import Any, Generic, ParamSpec, Protocol, TypeVar
+from typing import Any, Protocol
 
 from pydantic import JsonValue
 
@@ -20,9 +20,6 @@ from agentbook.durable.journal.records import Replay, Role
 
 log = logging.getLogger(__name__)
 
-P = ParamSpec("P")
-T_co = TypeVar("T_co", covariant=True)
-
 
 class TallyPort(Protocol):
     """Checks the spending of a run and its ancestors against their budgets (`agents/worker/usage_tally.py`)."""
@@ -31,7 +28,7 @@ class TallyPort(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class WithRole(Generic[P, T_co]):
+class WithRole[**P, T]:
     """A step's function together with its role.
 
     Attributes:
@@ -43,7 +40,7 @@ class WithRole(Generic[P, T_co]):
         convert: converts an interceptor's outcome to the form that the function would return.
     """
 
-    function: Callable[P, T_co]
+    function: Callable[P, T]
     role: Role
     input: JsonValue = None
     read: Callable[[Any], Mapping[str, object]] = lambda _: {}
@@ -51,7 +48,7 @@ class WithRole(Generic[P, T_co]):
     origin: object = None
     convert: Callable[[Use], Use] = lambda use: use
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T_co:
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
         return self.function(*args, **kwargs)
 
     @property
@@ -65,7 +62,7 @@ class WithRole(Generic[P, T_co]):
             log.exception("A request to %s is sent without being recorded.", self.role.name)
             return []
 
-    def with_request(self, parts: Sequence[RequestPart]) -> WithRole[P, T_co]:
+    def with_request(self, parts: Sequence[RequestPart]) -> WithRole[P, T]:
         """Add the digest of a model request to the role. A request without `sent` equals no other."""
         if self.role.kind != "model" or not parts:
             return self

@@ -25,7 +25,7 @@ import math
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TypeVar, cast
+from typing import cast
 
 from agentbook.base.errors import (
     AgentbookError,
@@ -74,7 +74,6 @@ from agentbook.jetstream.client.streams import JOURNAL
 
 log = logging.getLogger(__name__)
 
-R = TypeVar("R", bound=Record)
 
 Before = Callable[[], Awaitable[None]] | None
 """Awaited just before a record is sent, when no other record of its writer can come between."""
@@ -199,7 +198,9 @@ class Writer:
         self._closing: asyncio.Event | None = None
         self._record_stored: asyncio.Event | None = None
 
-    async def append(self, record: R | RecordDraft[R], *, what: str = "a record", before: Before = None) -> R:
+    async def append[R: Record](
+        self, record: R | RecordDraft[R], *, what: str = "a record", before: Before = None
+    ) -> R:
         """Add the envelope to a record, append it at this writer's tail, and return it as stored.
 
         A patient task (internals/journal.md, Outages) waits out an unavailable server or a full stream.

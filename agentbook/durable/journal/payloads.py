@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from pydantic import JsonValue
 from pydantic_core import from_json, to_json
@@ -32,7 +32,6 @@ FIELDS = ("response", "sent", "output", "input", "state", "content", "value", "r
 _INTERRUPTED = "interrupted"
 
 Json = dict[str, object]
-R = TypeVar("R", bound=Record)
 
 
 def is_blob(value: object) -> bool:
@@ -133,7 +132,7 @@ async def fetch_values(connection: Connection, record: Record) -> dict[str, byte
     return {digest: await fetch_value(connection, record.run, blob) for digest, blob in blobs.items()}
 
 
-async def filled(connection: Connection, record: R) -> R:
+async def filled[R: Record](connection: Connection, record: R) -> R:
     """Return the record with its large values loaded from the object store. Raises as `fetch_value` does."""
     return filled_from(await fetch_values(connection, record), record)
 
@@ -149,7 +148,7 @@ async def filled_to_show(connection: Connection, record: Record) -> Record:
         return record
 
 
-def filled_from(values: Mapping[str, bytes], record: R) -> R:
+def filled_from[R: Record](values: Mapping[str, bytes], record: R) -> R:
     blobs = _blobs(record)
     if not blobs:
         return record

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Sequence
-from typing import Generic, TypeVar
 from weakref import WeakKeyDictionary
 
 from pydantic_core import from_json
@@ -39,9 +38,6 @@ from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.refusals import ShortRead, Stored
 from agentbook.jetstream.client.streams import JOURNAL, MEMO
 
-K = TypeVar("K")
-V = TypeVar("V")
-
 _LOST = "It cannot be resumed safely. Restore a backup, or check what it has done and start it under another id."
 _LONG = 50  # steps and questions
 _CACHED_VIEWED = 4
@@ -57,7 +53,7 @@ _KEPT = (Commit, StepValue, StepError, Answer, Resolution)
 """Records whose values are still needed after their turn has ended."""
 
 
-class RunCache(Generic[K, V]):
+class RunCache[K, V]:
     """A bounded cache with one entry per run, which evicts the oldest entry first.
 
     Waiting runs have a separate, smaller capacity, so that thousands of them cannot evict the active runs.
@@ -112,7 +108,7 @@ class FoldCache(RunCache[tuple[str, str], Fold]):
         return None
 
 
-class RecentReads(Generic[K, V]):
+class RecentReads[K, V]:
     """What each connection has read of its most recent runs, so that a conversation is not read for every message."""
 
     def __init__(self) -> None:

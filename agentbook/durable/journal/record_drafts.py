@@ -20,7 +20,7 @@ _DICTS_OF_MODELS = frozenset({"changed", "initial"})
 
 
 @dataclass(frozen=True, slots=True)
-class RecordDraft(Generic[R_co]):
+class RecordDraft(Generic[R_co]):  # noqa: UP046 - with type parameters, a dataclass is inferred to be invariant
     """The JSON of a record without its envelope, which a writer accepts in place of the model.
 
     The writer validates every record by reading it back, so the model of a frequent record is built only then.
@@ -37,11 +37,11 @@ class RecordDraft(Generic[R_co]):
         return cast("R_co", self.model.read_back(data))
 
 
-def draft(model: type[R_co], fields: dict[str, object]) -> R_co | RecordDraft[R_co]:
+def draft[R: Record](model: type[R], fields: dict[str, object]) -> R | RecordDraft[R]:
     """Serialize a record's fields. If they are not plain JSON, build the model, whose `encode` deals with that."""
     if _JSON_TYPES.issuperset(map(type, fields.values())) and _DICTS_OF_MODELS.isdisjoint(fields):
         with suppress(PydanticSerializationError):
             data = to_json(fields)
             if b"NaN" not in data and b"Infinity" not in data:
                 return RecordDraft(model, _KINDS[model], data)
-    return cast("R_co", model.model_validate(fields))
+    return cast("R", model.model_validate(fields))

@@ -126,9 +126,7 @@ class Engine:
         try:
             while not self._stopping.is_set():
                 try:
-                    # A failed TaskGroup leaves its task marked as cancelled. On Python 3.11.2,
-                    # the timeout in `nap` would then raise CancelledError and end the engine.
-                    await asyncio.create_task(self._serve())
+                    await self._serve()
                 except Exception as error:
                     # Survive any error: without this loop, no run makes progress.
                     self._error = _unwrap(error)

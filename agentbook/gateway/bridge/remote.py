@@ -15,7 +15,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from pydantic import BaseModel, JsonValue
 
@@ -67,7 +67,6 @@ from agentbook.jetstream.client.streams import TASKS
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _LEASE = 0.9
 """The fraction of the ack wait after which a silent worker is dropped. The redelivery must find no live holder."""
@@ -153,13 +152,13 @@ class RemoteDelivery(TaskDelivery):
         assert self._turn is not None, "requests are served by its handler"
         return self._turn
 
-    def ask(self, work: Work[T]) -> asyncio.Future[T]:
+    def ask[T](self, work: Work[T]) -> asyncio.Future[T]:
         """Queue a remote worker's request and return its future, which never completes if this delivery ends first."""
         answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._requests.put_nowait((work, answer))
         return answer
 
-    async def with_claim(self, work: Callable[[RemoteTurn], Awaitable[T]]) -> T:
+    async def with_claim[T](self, work: Callable[[RemoteTurn], Awaitable[T]]) -> T:
         """Serve a request that needs the journal. The first such request claims it."""
         if self._remote_turn is None:
             self._remote_turn = await RemoteTurn.claim(self.turn)
@@ -249,7 +248,7 @@ class RemoteDelivery(TaskDelivery):
         return await super()._settle(settlement)
 
 
-Work = Callable[[RemoteDelivery], Awaitable[T]]
+type Work[T] = Callable[[RemoteDelivery], Awaitable[T]]
 
 
 @dataclass(slots=True)
@@ -334,7 +333,7 @@ class RemoteTasks:
             await asyncio.shield(puller.close())
         return None
 
-    async def do(self, ticket: Ticket, work: Work[T]) -> T:
+    async def do[T](self, ticket: Ticket, work: Work[T]) -> T:
         """Serve a request, which also counts as a heartbeat.
 
         Raises:
@@ -350,7 +349,7 @@ class RemoteTasks:
                 raise over
         raise JournalUnavailable("Cannot claim the task's journal right now. Send the same request again.")
 
-    async def do_with_claim(self, ticket: Ticket, work: Callable[[RemoteTurn], Awaitable[T]]) -> T:
+    async def do_with_claim[T](self, ticket: Ticket, work: Callable[[RemoteTurn], Awaitable[T]]) -> T:
         return await self.do(ticket, lambda delivery: delivery.with_claim(work))
 
     async def result(self, ticket: Ticket, position: int, result: CallResult) -> None:
@@ -396,7 +395,7 @@ class RemoteTasks:
             return codec.equal(output, self._loops.redactor.value(codec.encode(end.output)))
         return (type(end), last.action) in ((ContinueTask, "continue"), (FailTask, "fail"))
 
-    async def _ask(self, ticket: Ticket, work: Work[T], *, assigned: bool) -> asyncio.Future[T] | None:
+    async def _ask[T](self, ticket: Ticket, work: Work[T], *, assigned: bool) -> asyncio.Future[T] | None:
         if ticket not in self._held:
             delivery = RemoteDelivery(self._loops, ticket, assigned=assigned)
             running = self._worker.host(delivery, handed=assigned)

@@ -5,7 +5,7 @@ import hmac
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, Body, Depends, Path, Query, Request, Response
 from pydantic import BaseModel, Field, JsonValue
@@ -39,8 +39,6 @@ from agentbook.gateway.problems import Refused, refusals
 from agentbook.gateway.tokens import Grant
 from agentbook.jetstream.client.refusals import ApiError, Undecided
 from agentbook.jetstream.client.streams import JOURNAL, RUNS, TASKS, exists
-
-T = TypeVar("T")
 
 _SLOW = 1.0
 """After this many seconds, check that the streams exist: a turn would wait forever for a missing one."""
@@ -150,7 +148,7 @@ class Bridge:
         signature = hmac.digest(self._key, message, "sha256")[:16]
         return f"{ticket}.{signature.hex()}"
 
-    async def answer(self, work: Coroutine[Any, Any, T]) -> T:
+    async def answer[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the service loop, and translate its errors to the bridge's responses."""
         try:
             async with asyncio.timeout(_LONGEST):
@@ -162,7 +160,7 @@ class Bridge:
             detail = str(error) or "The book's server is not responding."
             raise Refused(503, "unavailable", detail, "Send the same request again.") from None
 
-    async def _provisioned(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _provisioned[T](self, work: Coroutine[Any, Any, T]) -> T:
         working = asyncio.create_task(work)
         try:
             await asyncio.wait([working], timeout=_SLOW)
@@ -183,10 +181,10 @@ class HeldTask:
     bridge: Bridge
     ticket: Ticket
 
-    async def do(self, work: Work[T]) -> T:
+    async def do[T](self, work: Work[T]) -> T:
         return await self.bridge.answer(self.bridge.tasks.do(self.ticket, work))
 
-    async def claiming(self, work: Callable[[RemoteTurn], Awaitable[T]]) -> T:
+    async def claiming[T](self, work: Callable[[RemoteTurn], Awaitable[T]]) -> T:
         return await self.bridge.answer(self.bridge.tasks.do_with_claim(self.ticket, work))
 
     async def end(self, end: TaskEnd) -> None:

@@ -99,7 +99,7 @@ async def _from_leader(api: Api, stream: str, which: Json) -> Stored | None:
 
 async def pages(
     api: Api, stream: str, subject: str, start: int, upto: int | None, size: int | None, count: int | None
-) -> AsyncGenerator[Stored, None]:
+) -> AsyncGenerator[Stored]:
     """Yield a subject's messages in order, using batched direct gets.
 
     A replica may lag, so a read that ends before `upto` is retried a few times from where it stopped.
@@ -174,7 +174,7 @@ def _stored(message: Message) -> Stored:
     return Stored(int(seq), subject.decode(), message.data, own, time.decode())
 
 
-async def follow(api: Api, stream: str, subject: str, start: int) -> AsyncGenerator[Stored, None]:
+async def follow(api: Api, stream: str, subject: str, start: int) -> AsyncGenerator[Stored]:
     """Yield a subject's messages from sequence `start` as they arrive.
 
     This uses an ephemeral ordered consumer in the server's memory. After a disconnect, a sequence gap or a missed
@@ -223,7 +223,7 @@ async def _create(api: Api, stream: str, name: str, subject: str, start: int, in
     await api.once(f"CONSUMER.CREATE.{stream}.{name}.{subject}", body)
 
 
-async def _deliveries(transport: Transport, inbox: Inbox) -> AsyncGenerator[Stored, None]:
+async def _deliveries(transport: Transport, inbox: Inbox) -> AsyncGenerator[Stored]:
     """Yield one consumer's messages, and stop as soon as one may have been missed."""
     expected = 1
     while True:

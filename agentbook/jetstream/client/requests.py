@@ -14,7 +14,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import Context
-from typing import TypeVar, cast
+from typing import cast
 
 from pydantic_core import from_json, to_json
 
@@ -41,8 +41,6 @@ from agentbook.jetstream.client.transport import Transport
 _DENIED = re.compile(r"permissions violation for (publish|subscription) to \"([^\"]+)\"", re.IGNORECASE)
 _RECONNECT_POLL_SECONDS = 2.0
 _OVERSLEPT = 6.0  # if a deadline is missed by this many seconds, the process was suspended, and the deadline restarts
-
-T = TypeVar("T")
 
 
 class _Waiting:
@@ -225,7 +223,7 @@ class Api:
                 raise
             return None
 
-    async def decided(self, attempt: Callable[[float], Awaitable[T]], description: str) -> T:
+    async def decided[T](self, attempt: Callable[[float], Awaitable[T]], description: str) -> T:
         """Retry an idempotent request with backoff while it raises `Undecided`.
 
         `attempt` receives the seconds remaining. Raises `JournalUnavailable` at the deadline.

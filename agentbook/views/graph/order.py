@@ -19,7 +19,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, groupby, zip_longest
 from operator import attrgetter
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from agentbook.views.graph.flow import Item, merged, notability
 
@@ -35,9 +35,6 @@ class _Chain(NamedTuple):
     start: float
     end: float
     items: Sequence[Item]
-
-
-_Timed = TypeVar("_Timed", Item, _Chain)
 
 
 def successions(items: Iterable[Item]) -> Iterator[tuple[list[Item], list[Item]]]:
@@ -59,9 +56,9 @@ def successions(items: Iterable[Item]) -> Iterator[tuple[list[Item], list[Item]]
     yield last_of(len(by_end)), []
 
 
-def stages_of(items: Iterable[_Timed]) -> list[list[_Timed]]:
+def stages_of[Timed: (Item, _Chain)](items: Iterable[Timed]) -> list[list[Timed]]:
     """Divide items at each point at which none is in flight."""
-    stages: list[list[_Timed]] = []
+    stages: list[list[Timed]] = []
     end = -math.inf
     for item in sorted(items, key=_START):
         if item.start > end:

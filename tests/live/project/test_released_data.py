@@ -5,7 +5,6 @@ import hashlib
 import json
 import runpy
 import socket
-import sys
 from pathlib import Path
 from types import SimpleNamespace
 from zipfile import ZipFile
@@ -95,10 +94,7 @@ def assert_runs_continue(book, shop):
     assert_state_is_there(book.get("analysis"))
     report = approve(book.get("analysis"))
     assert report.startswith("total: 30\nnotes: Ada prefers email.\n")
-    if sys.version_info[:2] == (3, 11):
-        assert "doubled: 42" in report
-    else:
-        assert "double is stored, but cannot be loaded here: its code was compiled by Python 3.11" in report
+    assert "double is stored, but cannot be loaded here: its code was compiled by Python 3.11" in report
     assert all(book.get(run.id).check() for run in book.runs())
 
 

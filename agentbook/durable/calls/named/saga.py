@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from types import TracebackType
-from typing import NamedTuple, Self, TypeVar, overload
+from typing import NamedTuple, Self, overload
 
 from agentbook.base import codec
 from agentbook.base.concurrency import discard_error
@@ -62,8 +62,6 @@ from agentbook.durable.journal.tool_results import error_info
 from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.durable.journal.workflow_records import NamedRecords
 
-T = TypeVar("T")
-
 _RESUMABLE = (JournalError, RunEnded)
 """Errors that do not fail a saga: it continues when its block is entered again."""
 
@@ -108,7 +106,7 @@ class Saga:
         return self
 
     @overload
-    async def do(
+    async def do[T](
         self,
         name: str,
         fn: Callable[..., Awaitable[T]],
@@ -124,7 +122,7 @@ class Saga:
         **kwargs: object,
     ) -> T: ...
     @overload
-    async def do(
+    async def do[T](
         self,
         name: str,
         fn: Callable[..., T],
@@ -696,7 +694,7 @@ def compensation_halt(run: str, call: CallToUndo, error: BaseException, plan: Se
     return HaltSignal(run, cause)
 
 
-async def shielded(work: Coroutine[object, object, T], stopped: Callable[[], None]) -> T:
+async def shielded[T](work: Coroutine[object, object, T], stopped: Callable[[], None]) -> T:
     """Finish `work` even if the caller is cancelled, and then propagate the cancellation.
 
     `stopped` is called after each cancellation, and raises if this holder may not continue.

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import asynccontextmanager
 from contextvars import Context
 from datetime import datetime, timedelta
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from agentbook.base import codec
 from agentbook.base.errors import (
@@ -45,8 +45,6 @@ from agentbook.durable.calls.replay.code_tasks import running_steps
 from agentbook.durable.calls.run_services import AgentLike
 from agentbook.durable.journal.error_outcomes import ErrorTypes
 from agentbook.durable.journal.records import Observed, Replay
-
-T = TypeVar("T")
 
 _OVERDUE = 0.05
 """The delay, in seconds, of a timeout that has already expired. Without one, asyncio sets no timer to record."""
@@ -133,7 +131,7 @@ class WorkflowContext:
         return self._runtime.journal.writer.claimed_at
 
     @overload
-    async def step(
+    async def step[T](
         self,
         name: str,
         fn: Callable[..., Awaitable[T]],
@@ -150,7 +148,7 @@ class WorkflowContext:
         **kwargs: object,
     ) -> T: ...
     @overload
-    async def step(
+    async def step[T](
         self,
         name: str,
         fn: Callable[..., T],
@@ -392,7 +390,9 @@ class WorkflowContext:
         await self._runtime.waits.sleep(name, checked_instant(name, when, now), now)
 
     @overload
-    async def ask(self, name: str, prompt: str, schema: type[T], *, timeout: float | timedelta | None = ...) -> T: ...
+    async def ask[T](
+        self, name: str, prompt: str, schema: type[T], *, timeout: float | timedelta | None = ...
+    ) -> T: ...
     @overload
     async def ask(
         self, name: str, prompt: str, schema: object = None, *, timeout: float | timedelta | None = ...

@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 from pydantic import JsonValue, TypeAdapter
 
@@ -29,8 +29,6 @@ from agentbook.durable.journal.record_drafts import draft
 from agentbook.durable.journal.records import ErrorInfo, FailedRequest, ModelResponse
 from agentbook.durable.journal.tool_results import error_info
 from agentbook.durable.journal.wrapped_errors import serialized_error
-
-Response = TypeVar("Response")
 
 _USAGE = TypeAdapter(dict[str, JsonValue], config={"defer_build": codec.DEFER_BUILD})
 """Rejects a figure such as a `Decimal`, which would be stored as a string that no budget counts."""
@@ -56,7 +54,7 @@ class ModelCalls:
         self._unanswered: FailedRequest | None = None
         self._cancelled: list[tuple[FailedRequest, Sequence[RequestPart]]] = []
 
-    async def respond(
+    async def respond[Response](
         self,
         request: Callable[[], Awaitable[Response]],
         name: str,
@@ -107,7 +105,7 @@ class ModelCalls:
             await self._writer.confirm_held()
         return use
 
-    async def _execute_request(
+    async def _execute_request[Response](
         self,
         new: _NewRequest,
         send: Callable[[], Awaitable[Response]],
@@ -146,14 +144,14 @@ class ModelCalls:
             "ms": ms_since(started),
         }
 
-    async def _send_in_slot(self, new: _NewRequest, request: Callable[[], Awaitable[Response]]) -> Response:
+    async def _send_in_slot[Response](self, new: _NewRequest, request: Callable[[], Awaitable[Response]]) -> Response:
         if not self._slots.limit(new.model):
             return await self._send(new, request)
         async with self._slots.held(new.model):
             await self._writer.confirm_held()  # another worker may have taken over during the wait
             return await self._send(new, request)
 
-    async def _send(self, new: _NewRequest, request: Callable[[], Awaitable[Response]]) -> Response:
+    async def _send[Response](self, new: _NewRequest, request: Callable[[], Awaitable[Response]]) -> Response:
         started = time.perf_counter()
         try:
             with RequestPreview(self._journal.services.previews, new.position):

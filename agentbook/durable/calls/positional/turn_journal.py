@@ -42,7 +42,7 @@ from agentbook.durable.calls.executions import note_returned
 from agentbook.durable.calls.holds import pause_of
 from agentbook.durable.calls.journal_services import WITHOUT_WORKER, JournalServices, LateResult
 from agentbook.durable.calls.pausing import PauseCoordinator
-from agentbook.durable.calls.positional.model_calls import ModelCalls, Response
+from agentbook.durable.calls.positional.model_calls import ModelCalls
 from agentbook.durable.calls.positional.tool_batch import ToolBatch
 from agentbook.durable.calls.positional.tool_calls import ToolRunner
 from agentbook.durable.calls.replay.code_execution import CodeExecution
@@ -222,7 +222,7 @@ class TurnJournal:
         return decision if isinstance(decision, gate.Use) else None
 
     @library
-    async def model(
+    async def model[Response](
         self,
         request: Callable[[], Awaitable[Response]],
         *,

@@ -13,12 +13,12 @@ import asyncio
 import bisect
 import contextvars
 import functools
-from collections.abc import Callable, Coroutine, Generator, Hashable, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from itertools import count
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 from agentbook.base import system
@@ -27,9 +27,6 @@ from agentbook.durable.calls.executions import prolonging
 from agentbook.durable.calls.replay.replay_order import ReplayOrder
 from agentbook.durable.calls.scopes import Scope
 from agentbook.durable.journal.error_locations import remember_user_line
-
-T = TypeVar("T")
-P = ParamSpec("P")
 
 _MAX_CALLBACKS = 2000
 """After this many callbacks without a durable call, a task counts as spinning and no longer delays other tasks."""
@@ -211,7 +208,7 @@ class code_of:  # noqa: N801 - used as a function
         active_task.set(self._before)
 
 
-def library(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+def library[**P, T](method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
     """Decorate a library method that user code calls, so that its tasks and timers are not tracked as the user's."""
 
     @functools.wraps(method)
@@ -340,7 +337,7 @@ class UserLoop(_Loop):
         context.run(active_task.set, None)
         return super().call_at(when, callback, context=context)
 
-    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+    def run_in_executor[T](self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
         """Pass the context to a thread, as `asyncio.to_thread` does, so that the rules of its caller's run apply."""
         if executor is None or type(executor) is ThreadPoolExecutor:
             func = functools.partial(contextvars.copy_context().run, prolonging(func))
@@ -362,9 +359,7 @@ class UserLoop(_Loop):
         return {task for task, code in self._code_tasks.items() if not code.over}
 
 
-def tracked_task(
-    loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T] | Generator[Any, None, T], **options: Any
-) -> asyncio.Task[T]:
+def tracked_task[T](loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
     """Create a task. If a run's code starts it, it gets a `CodeTask`."""
     context: Context | None = options.pop("context", None)
     parent = active_task.get() if context is None else context.get(active_task)

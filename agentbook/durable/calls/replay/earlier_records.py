@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
-from typing import Literal, TypeVar
+from typing import Literal
 
 from agentbook.durable.calls.replay.code_clock import TimeMark
 from agentbook.durable.calls.replay.replay_catch_up import may_have_effect
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Facts
 from agentbook.durable.journal.records import Question, Record, StepAttempt
-
-T = TypeVar("T")
 
 
 class OwnRecords:
@@ -45,7 +43,7 @@ class OwnRecords:
             *self.fired.values(),
         ]
 
-    def _own(self, named: Mapping[str, T]) -> dict[str, T]:
+    def _own[T](self, named: Mapping[str, T]) -> dict[str, T]:
         return {name: value for name, value in named.items() if self._owns(name)}
 
     def _owns(self, name: str) -> bool:

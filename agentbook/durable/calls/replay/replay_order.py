@@ -200,5 +200,5 @@ async def _ticks_of(loop: asyncio.AbstractEventLoop) -> None:
         loop.call_soon_threadsafe(tick, _IDLE_TICKS)
     while not done.is_set() and loop.is_running():
         with suppress(TimeoutError):
-            async with asyncio.timeout(0.1):  # on Python 3.11, `wait_for` can lose a cancellation
+            async with asyncio.timeout(0.1):
                 await done.wait()

@@ -3,11 +3,10 @@
 from dataclasses import dataclass
 from datetime import date
 from enum import Enum
-from typing import Literal
+from typing import Literal, TypedDict
 
 import pytest
 from pydantic import BaseModel, Field
-from typing_extensions import TypedDict
 
 from agentbook.agents.authoring import Agent, tool
 from agentbook.agents.authoring.agents import Output

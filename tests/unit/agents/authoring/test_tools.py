@@ -5,11 +5,10 @@ import threading
 from dataclasses import dataclass
 from datetime import date
 from functools import partial
-from typing import Annotated
+from typing import Annotated, TypedDict
 
 import pytest
 from pydantic import AliasChoices, AliasPath, BaseModel, Field, model_validator
-from typing_extensions import TypedDict
 
 from agentbook.agents.authoring import Tool, tool
 from agentbook.base.errors import ConfigError, Fenced, OutcomeUnknown
