@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
+import inspect
 import io
 import itertools
 import sys
@@ -102,8 +103,18 @@ class Pickler(cloudpickle.Pickler):
         self.has_own_classes |= not _is_current(cls)
         state[0].pop("__slotnames__", None)  # a cache, which pickling an instance adds
         state[0].pop("__firstlineno__", None)
+        _settle_annotations(cls, state[0])
         without_id = (*arguments[:-2], None, arguments[-1])
         return load_class, (_class_id(cls), make, without_id), state, *rest
+
+
+def _settle_annotations(cls: type, attributes: dict[str, object]) -> None:
+    """Store a class's annotations alike, whether or not they have been read. Reading them caches them in the class."""
+    attributes.pop("__annotations_cache__", None)
+    with contextlib.suppress(NameError):  # since Python 3.14, an annotation may name something that does not exist
+        attributes.setdefault("__annotations__", inspect.get_annotations(cls))
+    if not attributes.get("__annotations__"):
+        attributes.pop("__annotations__", None)
 
 
 def _is_current(cls: type) -> bool:
