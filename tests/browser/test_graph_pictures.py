@@ -141,7 +141,8 @@ def test_hostile_names_are_shown_as_they_are(page):
     for graph in (graph for each in (names, wrapped) for graph in graph_runs.forms(graph_runs.calling(each))):
         expected = ["".join("".join(node.lines).split()) for node in graph.nodes]
         for program in pictures(page, graph):
-            shown = ["".join(text.split()) for text in page.locator("g.node").all_text_contents()]
+            texts = page.locator("g.node").all_text_contents()
+            shown = ["".join(text.replace("\N{WORD JOINER}", "").split()) for text in texts]
             assert sorted(shown) == sorted(expected), program
             assert page.locator("#cell :is(a, img, image, script, i, em, strong, math)").count() == 0, program
         page.evaluate("(html) => cell.innerHTML = html", graph.to_html())

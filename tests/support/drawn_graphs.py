@@ -13,7 +13,7 @@ _NOT_EXECUTED = re.compile(r"↺|outcomeunknown|resolved|∅")
 
 def _compact(text):
     """Return the text of a label without spaces, because a long line is wrapped."""
-    one_line = re.sub(r"\\n|<br/>|<span></span>", "", text.replace("\\\\", "&#92;"))
+    one_line = re.sub(r"\\n|<br/>|#8288;", "", text.replace("\\\\", "&#92;"))
     return "".join(html.unescape(one_line).split())
 
 
