@@ -124,7 +124,8 @@ def test_a_debugger_talks_in_the_waiting_cell_and_not_in_the_journal(kernel, cod
     kernel.type(prompt_in(cell), "print('six times seven is', 42 + total * 0)")
     prompt = prompt_in(cell)
     kernel.until(lambda: "six times seven is 42" in cell.text)
-    kernel.type(prompt, "s")
+    kernel.type(prompt, "n")  # from the breakpoint to the return statement
+    kernel.type(prompt_in(cell), "s")
     kernel.type(prompt_in(cell), "c")
     assert not cell.wait().errors
     assert "--Return--" in cell.text
@@ -145,7 +146,7 @@ def test_without_a_waiting_cell_the_card_says_how_to_attach_and_no_limit_expires
 
 def test_two_calls_take_turns_and_stepping_ends_with_the_function(kernel):
     both = "[ToolCall('plain', {'rows': 100}), ToolCall('plain', {'rows': 200})]"
-    session = ["p total", "n", "p total", "n"]
+    session = ["n", "p total", "n", "p total", "n"]
     cell = debug(kernel, f"book.start(calling(plain, {both}), 'go').wait()", *session, *session)
     totals = [line for line in cell.text.splitlines() if line in ("700", "1400")]
     assert totals in (["700"] * 3 + ["1400"] * 3, ["1400"] * 3 + ["700"] * 3)  # the debugger shows a return value too

@@ -25,7 +25,8 @@ PROMPT = r"Approve refund\(order=(\d)\)\? \[.*?\] "
 
 def test_a_wait_ends_by_an_interrupt_a_typed_line_or_an_answer_from_elsewhere(book, settings):
     def start():
-        options = {"env": environment(settings), "cwd": Path(__file__).parents[2], "timeout": DEADLINE}
+        env = environment(settings) | {"PYTHON_COLORS": "0"}  # or a traceback has colors
+        options = {"env": env, "cwd": Path(__file__).parents[2], "timeout": DEADLINE}
         return pexpect.spawn(sys.executable, ["-c", SCRIPT], encoding="utf-8", **options)
 
     with start() as script:
