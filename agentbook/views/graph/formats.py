@@ -91,9 +91,9 @@ _MERMAID_SHAPES: dict[Shape, str] = {
 # Mermaid reads Markdown, HTML, formulas and icon names in labels. The signs that are kept cannot start any of these.
 _MERMAID_SYNTAX = re.compile(r"(?P<kept>(?<=[^\W_])[-_./](?=[^\W_])|: |[,'?])|[!-/:-@\[-`{-~ﬂ¶\N{FIGURE SPACE}]")
 # In a label of several lines, Mermaid decodes the entities too early, and then finds formulas, line breaks, icons and
-# its own placeholders for entities. This matches a point inside each of them, where an invisible character breaks it up.
+# its own placeholders for entities. This matches a point inside each of them, where a word joiner breaks it up.
 _MERMAID_SEQUENCE = re.compile(r"(?<=\$)(?=\$)|(?<=\\)(?=n)|(?<=:)(?=fa-)|(?<=ﬂ)(?=°)|(?<=¶)(?=ß)")
-_MERMAID_JOINER = "#8288;"  # WORD JOINER; Mermaid 13 would show an empty HTML element as text
+_MERMAID_JOINER = "#8288;"  # invisible; Mermaid 13 would show an empty HTML element as text
 
 
 @dataclass(frozen=True, slots=True)
