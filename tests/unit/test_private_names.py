@@ -161,7 +161,7 @@ class Names:
     """The names in a module.
 
     Attributes:
-        defined: the undecorated methods and the constants of its classes, which may override those of a base class.
+        defined: its classes' constants, and their methods with no decorator but `override`. They may override a base's.
         members: those, and all other methods and attributes of its classes.
         on_self: what it reads on `self` and `cls`.
         on_super: what it reads on `super()`.
@@ -206,7 +206,8 @@ class Names:
         match statement:
             case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.Assign([ast.Name(name)]):
                 self.members.add(name)
-                if not getattr(statement, "decorator_list", None):
+                decorators = {ast.unparse(each) for each in getattr(statement, "decorator_list", ())}
+                if decorators <= {"override"}:
                     self.defined[name] += 1
             case ast.AnnAssign(ast.Name(name)):
                 self.members.add(name)
@@ -349,6 +350,7 @@ def test_no_private_name_of_an_agent_library_is_used_to_journal_it() -> None:
         "import library._x1",
         "from library import _x1",
         "class A(Base):\n def _x1(self): ...",
+        "class A(Base):\n @override\n def _x1(self): ...",
         "class A(Base):\n def f(self): self._x1",
         "class A(Base):\n def _x1(self): super()._x1(self._x1)",
     ],
