@@ -99,7 +99,7 @@ async def test_an_hours_wait_in_a_cell_is_interrupted_at_once_and_survives(runs,
     assert isinstance(await cancelled(sleeping), asyncio.CancelledError)
     clock.advance(timedelta(seconds=3600))
     resumed = await runs.holder("in_place", clock=clock)
-    await asyncio.create_task(resumed.sleep("cool-off", 3600))  # as before: the task is part of a sleep's identity
+    await asyncio.create_task(resumed.sleep("cool-off", 3600))  # like the first: its task identifies a sleep
 
 
 async def test_the_machines_clock_is_the_default(runs):
