@@ -1,4 +1,4 @@
-"""A default book that is created below another one is announced."""
+"""A notebook does not get a default book unawares, when its runs are in another one."""
 
 import re
 
@@ -46,6 +46,20 @@ def test_a_cell_names_both_books_once_and_its_advice_opens_the_other(project, ke
     kernel.execute(down)
     assert "new book" not in kernel.execute(up).text
     assert kernel.value("book.get('old').wait()") == "'Hello.'"
+
+
+@pytest.mark.rule("no-default-book-after-a-failed-open")
+def test_a_book_that_fails_to_open_is_not_replaced_by_the_default_one(tmp_path):
+    kernel = Kernel(tmp_path).start()
+    try:
+        kernel.execute("%load_ext agentbook\n%agentbook connect nats://127.0.0.1:1")
+        assert "Run its cell again" in kernel.execute("%runs").text
+        assert not (tmp_path / "store").exists()
+        kernel.execute("%agentbook up")
+        assert kernel.value("len(book.runs())") == "0"
+    finally:
+        kernel.stop()
+        embedded.down(Settings(dir=tmp_path / "store"), force=True)
 
 
 @pytest.mark.rule("a-second-book-is-announced")
