@@ -19,7 +19,6 @@ _SETUP = f"""
 import asyncio, re, secrets, time
 from pathlib import Path
 from agentbook import Agent, ToolCall, tool
-book = %agentbook up --durability process
 
 get_ipython().events.register("pre_run_cell", lambda info: Path({BUSY!r}).write_text(info.cell_id or ""))
 get_ipython().events.register("post_run_cell", lambda result: Path({BUSY!r}).write_text(""))
