@@ -37,6 +37,7 @@ class RunFacts:
     Attributes:
         run: the run id; taken from the records if empty.
         no_holder: whether the liveness request found no holder.
+        awaits_cell: with `no_holder`, whether the run's next task is queued for a kernel that has ended.
         silent: whether it found a holder that did not reply, because its process or event loop is blocked.
         is_idle: whether it found a book that holds the run, although its blocks have been left.
         is_paused: whether a `silent` holder is a process that this kernel's crash laboratory has paused.
@@ -53,6 +54,7 @@ class RunFacts:
     agent: str | None = None
     status: Status | None = None
     no_holder: bool = False
+    awaits_cell: bool = False
     silent: bool = False
     is_idle: bool = False
     is_paused: bool = False

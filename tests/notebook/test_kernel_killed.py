@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from support.widget_requests import chat
 
 TURN = "%%turn holder --run order --wait\norder"
 
@@ -46,3 +47,42 @@ def test_the_finished_cell_run_again_answers_and_runs_nothing(kernel, ledger, se
     kernel.execute(setup_cell)
     assert kernel.execute(TURN).answer == "done"
     assert ledger.starts() == before
+
+
+ASKER = """
+@tool(replay="unsafe", approve=True)
+def refund() -> str:
+    return "paid"
+
+asker = Agent("asker", model=ScriptedModel(["Hello.", ToolCall("refund", {}), "Refunded."]), tools=[refund])
+"""
+
+
+@pytest.mark.rule("a-run-without-its-code-says-so")
+def test_a_kernel_that_lacks_the_agent_neither_waits_for_its_run_nor_shows_it_as_running(kernel, setup_cell):
+    follow_up = "%followup chat --wait Refund."
+    advice = "run the cell that defines asker, and then the run's own cell or %resume chat"
+    kernel.execute(ASKER)
+    kernel.execute("%%turn asker --run chat --wait\nHi.")
+    kernel.execute("%followup chat Refund.")
+    assert not kernel.execute("assert book.get('chat').pending(DEADLINE)").errors
+    kernel.stop()
+    kernel.start()
+    kernel.execute(setup_cell)
+
+    cell = kernel.execute(follow_up)
+    assert "Cannot wait for run chat." in cell.text
+    assert advice in cell.text
+
+    assert not kernel.execute("run = book.get('chat')\nrun.approve(run.pending()[0].subject)").errors
+    kernel.until(lambda: advice in str(chat(kernel, cell.chat, "running")))
+    assert kernel.value("book.runs(agent='asker')[0].status_text") == "'interrupted'"
+
+    kernel.execute("from agentbook.book.waiting import waiting_reasons\nwaiting_reasons._LONGEST_PAUSE = 0.1")
+    waiting = kernel.begin("run.wait()")
+    kernel.until(lambda: advice in waiting.text)
+    kernel.interrupt()
+    waiting.wait()
+
+    kernel.execute(ASKER)
+    assert kernel.execute(follow_up).answer == "Refunded."

@@ -13,20 +13,23 @@ from concurrent.futures import Future
 from contextlib import suppress
 
 from agentbook.agents.worker.event_loops import within_run
+from agentbook.agents.worker.who_executes_a_run import find_successor
 from agentbook.base import system
 from agentbook.base.errors import AgentbookError, ConfigError
 from agentbook.base.notices import notify
 from agentbook.base.settings import Settings, url_from_environment
-from agentbook.book.reading.outcome import outcome_of
+from agentbook.book.reading.outcome import is_idle, outcome_of, resting
 from agentbook.book.reading.stuck_runs import Reason, why_stuck
 from agentbook.book.runtime.core import Core
 from agentbook.cell_identity.marimo_cells import waiting_cell
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.drivers import asked_by
+from agentbook.durable.runs.liveness import ask_holder, has_lost_kernel
 from agentbook.durable.runs.pending_items import ASKING
 from agentbook.durable.runs.snapshots import RunSnapshot
-from agentbook.jetstream.client.connection import parse
+from agentbook.jetstream.client.connection import Connection, parse
 from agentbook.jetstream.client.outages import be_patient
+from agentbook.views.words import awaits_cell
 
 log = logging.getLogger(__name__)
 
@@ -64,6 +67,7 @@ async def outcome_with_reasons(
 async def watch(core: Core, run: str, known: set[str], *, is_fork: bool = False) -> None:
     """Report why a run is blocked, until cancelled. `known` collects reported reasons. Runs on the service loop."""
     if system.is_kernel() and not is_fork:
+        await _report_missing_code(core, run)
         return
     before: set[str] = set()
     pause = _PAUSE
@@ -92,6 +96,31 @@ async def watch(core: Core, run: str, known: set[str], *, is_fork: bool = False)
             pause = min(pause * 2, _LONGEST_PAUSE) if before and before <= known else _PAUSE
     finally:
         _watched.discard(watching)
+
+
+async def _report_missing_code(core: Core, run: str) -> None:
+    """Warn a cell that waits in vain. It may show no card, and no other cell can run until it is interrupted."""
+    while run not in core.worker.known.runs:
+        await asyncio.sleep(_LONGEST_PAUSE)  # a process that takes the run may be starting
+        with suppress(AgentbookError):  # the wait itself raises it
+            advice = await missing_code(core.connection, run)
+            if advice:
+                notify(log, f"Run {run} cannot continue, so interrupt this cell. {advice}")
+                return
+
+
+async def missing_code(connection: Connection, run: str) -> str | None:
+    """Return advice if a notebook's run has work left, but its kernel has ended and no other process has its code."""
+    snapshot = (await storage.require(connection, run)).snapshot
+    if snapshot.ended or snapshot.status == "halted" or snapshot.step.paused:
+        return None
+    if not await has_lost_kernel(connection, snapshot):
+        return None
+    if resting(snapshot) and await is_idle(connection, snapshot):
+        return None
+    if await ask_holder(connection, run, snapshot.step_name) or await find_successor(connection, run):
+        return None
+    return awaits_cell(run, snapshot.type)
 
 
 async def waiting_reasons(core: Core, run: str, known: set[str]) -> dict[str, Reason]:

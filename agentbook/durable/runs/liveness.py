@@ -259,11 +259,25 @@ async def holding_of(connection: Connection, run: RunSnapshot) -> Holding:
 
 
 async def has_lost_holder(connection: Connection, run: RunSnapshot) -> bool:
-    """Return whether a claim is open, although no process answers for it. Unlike `holding_of`, this does not wait."""
-    claim = await open_claim(connection, run) if run.step.status == "running" else None
-    if claim is None or await ask_holder(connection, run.run, run.step_name) is not None:
+    """Return whether a run counts as running, although its process is gone. Unlike `holding_of`, this does not wait."""
+    if run.step.status != "running":
+        return False
+    claim = await open_claim(connection, run)
+    if claim is None and not await has_lost_kernel(connection, run):
+        return False
+    if await ask_holder(connection, run.run, run.step_name) is not None:
         return False
     return await open_claim(connection, run) == claim  # or its holder has just ended its turn
+
+
+async def has_lost_kernel(connection: Connection, run: RunSnapshot) -> bool:
+    """Return whether a notebook's run belongs to a book that has been closed since, as by a restart of its kernel.
+
+    Unless a worker has its code, the tasks of such a run stay in the queue until a cell resumes it.
+    """
+    if run.origin is None or not run.dispatchable or run.book in (None, connection.owner):
+        return False
+    return await living_holder(connection, run, wait=False) is None
 
 
 async def _may_be_reconnecting(connection: Connection, run: RunSnapshot) -> bool:
