@@ -148,7 +148,7 @@ def with_book(command: Callable[..., None]) -> Callable[..., None]:
     A `Run` becomes the argument ``RUN``. The fields of a parameter ``options`` become the command's options. Any other
     command is returned as it is.
     """
-    first, *rest = inspect.signature(command, eval_str=True).parameters.values()
+    first, *rest = inspect.signature(command, eval_str=True).parameters.values()  # noqa: TID251 - needs the types
     if first.annotation not in (Book, Run):
         return command
     annotations = {parameter.name: parameter.annotation for parameter in rest}

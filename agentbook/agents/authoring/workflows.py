@@ -13,6 +13,7 @@ from pydantic import JsonValue, PydanticUserError, TypeAdapter, ValidationError
 
 from agentbook.agents.authoring.tools import describe_errors, validate_typed
 from agentbook.base import codec
+from agentbook.base.annotations import signature_of
 from agentbook.base.errors import ConfigError, InvalidInput
 from agentbook.base.ids import check_name
 from agentbook.durable.calls.code_fingerprints import Declared
@@ -123,7 +124,7 @@ class WorkflowFunction(Declared):
         """
         try:
             # Resolve only this annotation: the context's type may be imported only under TYPE_CHECKING.
-            annotation = list(inspect.signature(self.function).parameters.values())[1].annotation
+            annotation = list(signature_of(self.function).parameters.values())[1].annotation
             names = getattr(inspect.unwrap(self.function), "__globals__", {})
             hints = get_type_hints(SimpleNamespace(__annotations__={"input": annotation}), names, include_extras=True)
             adapter = TypeAdapter[object](hints["input"])
@@ -191,7 +192,7 @@ def workflow(
 
 def _is_async_of(function: Callable[..., object], arguments: int) -> bool:
     try:
-        inspect.signature(function, follow_wrapped=False).bind(*[None] * arguments)
+        signature_of(function, follow_wrapped=False).bind(*[None] * arguments)
     except (TypeError, ValueError):
         return False
     return is_async(function)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
-import inspect
 import io
 import itertools
 import sys
@@ -19,11 +18,12 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import date
 from importlib import import_module
-from typing import Any, cast
+from typing import Any, ForwardRef, cast
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import cloudpickle
 
+from agentbook.base.annotations import annotations_of, reduce_forward_reference
 from agentbook.base.codec.class_names import NOTEBOOK
 from agentbook.base.optional_libraries import loaded_class
 
@@ -42,7 +42,7 @@ submodules: defaultdict[str, set[str]] = defaultdict(set)
 _classes: WeakValueDictionary[str, type] = WeakValueDictionary()
 _class_ids: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
-_ATTRIBUTES = ("__name__", "__qualname__", "__module__", "__doc__", "__defaults__", "__kwdefaults__", "__annotations__")
+_ATTRIBUTES = ("__name__", "__qualname__", "__module__", "__doc__", "__defaults__", "__kwdefaults__")
 _CACHED_FUNCTION = type(functools.cache(len))
 _MANY_CELLS = 1000
 _PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -69,6 +69,8 @@ class Pickler(cloudpickle.Pickler):
             raise TypeError("it is or holds a part of a figure")
         if kind is types.CellType and id(obj) in self._own_cells:
             return load_cell, ()  # its function fills it afterwards, because the content may refer to that function
+        if kind is ForwardRef:
+            return reduce_forward_reference(obj)
         if kind is types.CodeType:
             return self._reduce_code(obj)
         return self._reduce_definition(obj)
@@ -111,8 +113,7 @@ class Pickler(cloudpickle.Pickler):
 def _settle_annotations(cls: type, attributes: dict[str, object]) -> None:
     """Store a class's annotations alike, whether or not they have been read. Reading them caches them in the class."""
     attributes.pop("__annotations_cache__", None)
-    with contextlib.suppress(NameError):  # since Python 3.14, an annotation may name something that does not exist
-        attributes.setdefault("__annotations__", inspect.get_annotations(cls))
+    attributes.setdefault("__annotations__", annotations_of(cls))
     if not attributes.get("__annotations__"):
         attributes.pop("__annotations__", None)
 
@@ -139,7 +140,9 @@ def _register(class_id: str, cls: type) -> None:
 
 def _reduce_own_function(function: types.FunctionType) -> Any:
     """Leave out the globals, so that the function sees the variables as they are when it is called."""
-    attributes = {name: getattr(function, name) for name in _ATTRIBUTES} | vars(function)
+    attributes = {name: getattr(function, name) for name in _ATTRIBUTES}
+    attributes["__annotations__"] = annotations_of(function)
+    attributes |= vars(function)
     closure = function.__closure__ or ()
     contents = {}
     for index, cell in enumerate(closure):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import keyword
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from importlib.util import find_spec
@@ -10,6 +9,7 @@ from typing import Any
 
 from agentbook.agents.authoring.reloading import note_variables
 from agentbook.agents.authoring.tools import Tool, tool
+from agentbook.base.annotations import signature_of
 from agentbook.base.errors import ConfigError, MissingExtra
 from agentbook.base.ids import listed_names
 from agentbook.base.state import folders
@@ -27,7 +27,7 @@ The user also sees matplotlib figures, and a table that is the last expression o
 _MOST_LISTED = 50
 _LISTING_CHARACTERS = 8_000
 
-_RESERVED = frozenset(inspect.signature(tool).parameters) - {"function"}
+_RESERVED = frozenset(signature_of(tool).parameters) - {"function"}
 """The options of other tools. As a keyword, such a name may be meant as an option or as a variable."""
 
 

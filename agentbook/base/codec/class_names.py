@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import inspect
 import re
 import sys
 from collections.abc import Callable
@@ -12,6 +11,7 @@ from typing import Any, Union, cast, get_args, get_origin
 
 from pydantic import JsonValue
 
+from agentbook.base.annotations import annotations_of
 from agentbook.base.codec.scalars import Unstorable
 from agentbook.base.errors import JournalError
 from agentbook.base.user_files import file_of, is_user_file
@@ -52,7 +52,7 @@ def class_name(cls: type) -> str:
 
 def _layout(cls: type) -> str:
     """Describe what the instances of a class store. Running a cell again creates a new class with the same layout."""
-    fields = [(base.__qualname__, inspect.get_annotations(base)) for base in cls.__mro__]
+    fields = [(base.__qualname__, annotations_of(base)) for base in cls.__mro__]
     members = [getattr(cls, name, None) for name in ("_fields", "__members__")]
     return re.sub(r" at 0x\w+", "", repr([dataclasses.is_dataclass(cls), fields, members]))
 

@@ -8,7 +8,6 @@ therefore stored with a checksum of every field's type, and only fields whose ty
 from __future__ import annotations
 
 import functools
-import inspect
 import re
 import sys
 import typing
@@ -19,6 +18,8 @@ from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, PydanticUserError, TypeAdapter, ValidationError
 from pydantic_core import SchemaError
+
+from agentbook.base.annotations import annotations_of
 
 _DIGITS = 4
 
@@ -104,9 +105,9 @@ def _declared(cls: type, name: str) -> Any:
         constraints = [mark for mark in field.metadata if not hasattr(mark, "func")]
         return Annotated[field.annotation, *constraints] if constraints else field.annotation
     try:
-        owner = next(base for base in cls.__mro__ if name in inspect.get_annotations(base))
+        owner = next(base for base in cls.__mro__ if name in annotations_of(base))
         # Resolve this field alone, so that a TYPE_CHECKING-only name in another field does not break it.
-        single_field = SimpleNamespace(__annotations__={name: inspect.get_annotations(owner)[name]})
+        single_field = SimpleNamespace(__annotations__={name: annotations_of(owner)[name]})
         inner = {key: member for key, member in vars(owner).items() if isinstance(member, type)}
         hints = typing.get_type_hints(single_field, vars(sys.modules[owner.__module__]), inner, include_extras=True)
         return hints[name]
@@ -122,7 +123,7 @@ def _format_type(hint: Any, within: tuple[object, ...] = ()) -> str:
     parts = typing.get_args(hint)
     name = "Union" if origin is UnionType else getattr(origin, "__name__", None)
     if hasattr(hint, "__required_keys__") and isinstance(hint, type):  # a TypedDict is stored without its class
-        keys = inspect.get_annotations(hint)
+        keys = annotations_of(hint)
         parts = [*keys, *sorted(vars(hint)["__required_keys__"]), *(_declared(hint, key) for key in keys)]
     parts = [*parts, *(getattr(hint, alias) for alias in ("__supertype__", "__value__") if _has(hint, alias))]
     inside = ",".join(_format_type(part, (*within, hint)) for part in parts)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import json
 import typing
 from collections.abc import Callable, Mapping
@@ -12,6 +11,7 @@ from typing import Any
 
 from pydantic import JsonValue, TypeAdapter, ValidationError
 
+from agentbook.base.annotations import signature_of
 from agentbook.base.errors import InvalidInput
 
 Arguments = tuple[tuple[object, ...], Mapping[str, object]]
@@ -33,7 +33,7 @@ def with_changes(function: Callable[..., object], arguments: Arguments, changes:
     unknown = changes.keys() - types.keys()
     if unknown:
         raise InvalidInput(f"The approved argument {min(unknown)!r} is no longer a parameter. The call did not start.")
-    bound = inspect.signature(function).bind_partial(*arguments[0], **arguments[1])
+    bound = signature_of(function).bind_partial(*arguments[0], **arguments[1])
     try:
         for name, value in changes.items():
             bound.arguments[name] = TypeAdapter[object](types[name]).validate_python(value)
@@ -65,7 +65,7 @@ def with_note(output: object, note: str) -> str | dict[str, Any] | None:
 def _types(function: Callable[..., object], arguments: Arguments) -> dict[str, Any]:
     """Return the type of each parameter that has a JSON form. Without an annotation, that is the type of its value."""
     try:
-        signature = inspect.signature(function)
+        signature = signature_of(function)
         bound = signature.bind_partial(*arguments[0], **arguments[1]).arguments
     except (TypeError, ValueError):
         return {}

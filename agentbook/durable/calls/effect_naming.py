@@ -21,6 +21,7 @@ from pydantic import JsonValue, TypeAdapter
 from pydantic.fields import FieldInfo
 
 from agentbook.base import codec
+from agentbook.base.annotations import signature_of
 from agentbook.base.errors import ConfigError
 from agentbook.durable.calls.step_identity import is_serializable
 
@@ -71,7 +72,7 @@ def _required_arguments(once: object, caller: str) -> list[str]:
     if not callable(once) or inspect.iscoroutinefunction(once):
         raise _malformed(once, caller, "it is neither a string nor a synchronous function")
     try:
-        parameters = inspect.signature(once).parameters.values()
+        parameters = signature_of(once).parameters.values()
     except (TypeError, ValueError):
         raise _malformed(once, caller, "it has no readable signature") from None
     if any(p.kind in (p.POSITIONAL_ONLY, p.VAR_POSITIONAL) for p in parameters):
@@ -129,7 +130,7 @@ def effect_of_input(once: Once, tool: str, tool_input: JsonValue) -> Effect:
 def _filled_in(once: Once, arguments: Mapping[str, object]) -> str:
     if isinstance(once, str):
         return _checked_length(_KeyFormatter().vformat(once, (), arguments))
-    parameters = inspect.signature(once).parameters
+    parameters = signature_of(once).parameters
     takes_all = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
     wanted = {name: value for name, value in arguments.items() if takes_all or name in parameters}
     return _checked(once(**wanted), arguments)
@@ -234,7 +235,7 @@ def typed_by_function(function: Callable[..., object], arguments: Mapping[str, o
     Keys are built from the result, so that ``"42"`` and ``42`` are one order, whichever library makes the call.
     """
     defaults: dict[str, object] = {}
-    for name, parameter in inspect.signature(function).parameters.items():
+    for name, parameter in signature_of(function).parameters.items():
         default: object = parameter.default
         if name in arguments or default is parameter.empty:
             continue

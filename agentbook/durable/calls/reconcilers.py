@@ -16,6 +16,7 @@ from typing import Literal
 from pydantic import JsonValue
 
 from agentbook.base import codec
+from agentbook.base.annotations import signature_of
 from agentbook.base.errors import PayloadTooLarge, Signal, ValueNotJournalable
 from agentbook.base.ids import outside_key
 from agentbook.durable.calls.call_policy import Reconcile
@@ -29,7 +30,7 @@ from agentbook.durable.journal.workflow_records import NamedRecords
 def fence_argument(reconcile: Callable[..., object], fence: int) -> dict[str, object]:
     """Return the keyword argument that passes the fencing token to a reconciler, if it declares `fencing_token`."""
     try:
-        parameters = inspect.signature(reconcile).parameters
+        parameters = signature_of(reconcile).parameters
     except (TypeError, ValueError):
         return {}  # some built-in functions have no signature
     return {"fencing_token": fence} if "fencing_token" in parameters else {}

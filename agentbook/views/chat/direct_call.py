@@ -109,7 +109,7 @@ def _variables(module: str) -> dict[str, Any]:
 def _lines(found: _Found, arguments: Mapping[str, JsonValue]) -> list[str]:
     """Return the code, or nothing if the function needs more than the arguments, such as its call or a context."""
     try:
-        signature = inspect.signature(found.function, eval_str=True)
+        signature = inspect.signature(found.function, eval_str=True)  # noqa: TID251 - needs the types
         signature.bind(**arguments)
     except Exception:  # noqa: BLE001 - an annotation in a string may raise anything
         return []

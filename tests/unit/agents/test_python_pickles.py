@@ -2,6 +2,8 @@
 
 import io
 import pickle
+import sys
+from dataclasses import dataclass
 
 import pytest
 
@@ -34,3 +36,20 @@ def test_reading_the_annotations_of_a_class_does_not_change_its_pickle():
     assert b"cents" in before
     assert (Plain.__annotations__, Order.__annotations__) == ({}, {"cents": int})
     assert pickled([Plain, Order]) == before
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="Python 3.13 evaluates an annotation where it is defined.")
+def test_the_models_code_is_stored_although_an_annotation_names_nothing():
+    names = vars(pickling.main)
+    exec("class Order:\n    lines: List[int]\ndef total(order: Order) -> Number:\n    return 7", names)
+    stored = pickled([names.pop("Order"), names.pop("total")])
+    order, total = pickle.loads(stored)
+    assert b"List[int]" in stored
+    assert total(order()) == 7
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="Python 3.13 evaluates an annotation where it is defined.")
+def test_a_dataclass_that_names_itself_is_stored_without_the_other_variables():
+    names = {"__name__": "__main__", "dataclass": dataclass, "other": "another variable"}
+    exec("@dataclass\nclass Part:\n    parts: list[Part]", names)
+    assert b"another variable" not in pickled(names["Part"])

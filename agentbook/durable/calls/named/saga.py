@@ -8,7 +8,6 @@ compensation again.
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -17,6 +16,7 @@ from types import TracebackType
 from typing import NamedTuple, Self, overload
 
 from agentbook.base import codec
+from agentbook.base.annotations import signature_of
 from agentbook.base.concurrency import discard_error
 from agentbook.base.errors import (
     ConfigError,
@@ -203,7 +203,7 @@ def _takes_value(undo: Callable[..., object], step: str) -> bool:
         )
     refuse_guarded_compensation(undo)
     try:
-        signature = inspect.signature(undo)
+        signature = signature_of(undo)
     except (ValueError, TypeError):  # some built-in functions have no signature
         return True
     with suppress(TypeError):
