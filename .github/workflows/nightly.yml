@@ -15,11 +15,11 @@ jobs:
       matrix:
         python: ["3.13", "3.14", "3.15"]
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version: ${{ matrix.python }}
-      - uses: mamba-org/setup-micromamba@v2  # for Colab's version of Python, and for Node
+      - uses: mamba-org/setup-micromamba@v3  # for Colab's version of Python, and for Node
       - run: .ci/run
         env:
           SAMPLE_SEED: ${{ github.run_number }}  # three nights run every case of the sampled matrices
@@ -47,11 +47,11 @@ jobs:
           # Root can simulate a power cut on a mounted disk image.
           - sudo AGENTBOOK_REQUIRE=root "PATH=$PATH" make soak NAME=exhaustive
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v7
         with:
           node-version: "26"
       - run: ${{ matrix.job }}
@@ -59,9 +59,9 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
       - run: make soak NAME=real-model

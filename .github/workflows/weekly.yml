@@ -18,14 +18,14 @@ jobs:
     env:
       AGENTBOOK_REQUIRE: browser,node
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.13"  # for CrewAI and the lowest dependencies; the next step sets the default
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v7
         with:
           node-version: "26"
       - run: make lock ARGS=--upgrade
