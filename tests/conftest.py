@@ -29,7 +29,6 @@ from agentbook.book import open as open_book
 from agentbook.crashlab import fork_server
 from agentbook.crashlab.processes import HolderProcess, TwoHolders
 from agentbook.durable.journal.fenced_writer import Writer
-from agentbook.durable.runs.engine import Engine
 from agentbook.jetstream.client.connection import connect
 from agentbook.jetstream.client.streams import layout
 from agentbook.jetstream.server import embedded
@@ -72,7 +71,7 @@ def pytest_collection():
 def _no_periodic_repair():
     """Keep the engines of this process from hiding a lost timer or task, by repairing its run before the deadline."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(Engine.__init__.__kwdefaults__, "reconcile_every", NEVER)
+        patch.setattr("agentbook.durable.runs.engine.RECONCILE_SECONDS", NEVER)
         yield
 
 

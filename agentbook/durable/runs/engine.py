@@ -79,17 +79,18 @@ class Engine:
         connection: Connection,
         settings: Settings,
         *,
-        reconcile_every: float = RECONCILE_SECONDS,
+        reconcile_every: float | None = None,
         on_end: Callable[[Connection, str], Awaitable[None]] | None = None,
     ) -> None:
-        """Create an engine that reconciles every `reconcile_every` seconds.
+        """Create an engine.
 
         Args:
+            reconcile_every: the seconds between two periodic repairs; None for `RECONCILE_SECONDS`.
             on_end: called with the id of each ended run, at least once among all engines.
         """
         self._on_end = on_end
         self._connection = connection
-        self._reconcile_every = reconcile_every
+        self._reconcile_every = reconcile_every or RECONCILE_SECONDS
         self._legacy = settings.legacy_step_events
         self._ack_wait = min(_ACK_WAIT, settings.ack_wait)
         self._stopping = asyncio.Event()
