@@ -131,7 +131,7 @@ def test_interrupt_frees_the_waiting_cell_and_the_run_continues(kernel, code, ga
     start(kernel, gate, "-o run")
     cell = interrupted(kernel, announced(code))
     (text,) = cell.errors
-    assert f"Run {gate} continues without this cell. To end it: %cancel {gate}" == text
+    assert f"Only the wait for run {gate} has ended. To end the run: %cancel {gate}" == text
     assert status(kernel, gate) == "'running'"
     kernel.open_gate(gate)
     assert kernel.value(code) == "'done'"

@@ -112,7 +112,7 @@ def test_an_interrupt_ends_only_the_wait_of_the_cell(kernel):
 
     kernel.signal_tree(signal.SIGINT)
 
-    assert waiting.wait().errors == ["Run coding continues without this cell. To end it: %cancel coding"]
+    assert waiting.wait().errors == ["Only the wait for run coding has ended. To end the run: %cancel coding"]
     kernel.open_gate("coding")
     assert kernel.value("await book.get('coding')") == "'Exit code 0'"
     kernel.open_gate("paused")

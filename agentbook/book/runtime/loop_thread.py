@@ -384,4 +384,4 @@ def detached(run: str) -> str:
     if ipython_shell() is None:
         # The process is about to exit, and it may be this run's worker.
         return f"Stopped waiting for run {run}. If this process was executing it, run the script again to resume it."
-    return f"Run {run} continues without this cell. To end it: %cancel {run}"
+    return f"Only the wait for run {run} has ended. To end the run: %cancel {run}"
