@@ -20,6 +20,7 @@ from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.runnables import declared_in
 from agentbook.base.errors import AgentbookError, ConfigError, RunNotFound
 from agentbook.base.ids import check_any_run_id, first_try, try_number
+from agentbook.base.lazy_names import resolved
 from agentbook.base.notices import echo
 from agentbook.base.wrappers import not_an_agent, wrap_foreign
 from agentbook.book import Run
@@ -144,6 +145,8 @@ class AgentbookMagics(Magics):
 
     def agent_of(self, text: str) -> BaseAgent:
         """Return the newest agent with this name or in this variable."""
+        if text in self.user_namespace:
+            self.user_namespace[text] = resolved(self.user_namespace[text])  # as any use of a lazy import does
         named = declared_in(self.user_namespace).get(text)
         if isinstance(named, BaseAgent):
             return named

@@ -17,6 +17,7 @@ from IPython.core.interactiveshell import InteractiveShell
 from IPython.utils.text import DollarFormatter
 
 from agentbook.base.errors import UsageError
+from agentbook.base.lazy_names import resolved
 from agentbook.base.notices import echo
 from agentbook.book import Book
 from agentbook.models.files import Attachment
@@ -57,11 +58,12 @@ def expand(text: str, namespace: Mapping[str, object]) -> str | list[Part]:
         name = match["name"]
         if name is None:
             continue
-        if name not in namespace or _is_code(namespace[name]):
+        value = resolved(namespace.get(name))
+        if name not in namespace or _is_code(value):
             unknown.append(match[0])
             continue
         parts.append(text[end : match.start()])
-        parts += _inserted(name, namespace[name])
+        parts += _inserted(name, value)
         end = match.end()
     parts.append(text[end:])
 
@@ -81,7 +83,8 @@ def expand_id(text: str, namespace: Mapping[str, object]) -> str:
 
     def inserted(match: re.Match[str]) -> str:
         name = match[1]
-        return str(namespace[name]) if name in namespace and not _is_code(namespace[name]) else match[0]
+        value = resolved(namespace.get(name))
+        return str(value) if name in namespace and not _is_code(value) else match[0]
 
     return re.sub(r"\{(\w+)\}", inserted, text)
 

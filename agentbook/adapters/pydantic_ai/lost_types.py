@@ -71,5 +71,6 @@ def warn_lost_type(tool: str) -> None:
     """Warn that `typed_fields` has found a lost type in a tool's result."""
     warn(
         f"The result of tool {tool} cannot be stored with its type, so after a crash hooks and front ends "
-        "receive JSON. Return data, dataclasses or models whose classes are defined at the top of a module."
+        "receive JSON. Return data, dataclasses or models whose classes are defined at the top of a module. "
+        "Give a generic model a name: class Refunds(Page[Refund]): ..."
     )

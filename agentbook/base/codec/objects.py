@@ -165,7 +165,7 @@ def _check_state(value: object, names: Iterable[str]) -> None:
         own: str | Iterable[str] = base.__dict__.get("__slots__", ())
         slots.update([own] if isinstance(own, str) else own)
     held = {*getattr(value, "__dict__", ()), *(slot for slot in slots if hasattr(value, slot))}
-    lost = sorted(held - set(names) - {"__dict__", "__weakref__"})
+    lost = sorted(held - set(names) - {"__dict__", "__weakref__", "__orig_class__"})  # `Box[int](…)` sets the last
     lost = [name for name in lost if not isinstance(getattr(cls, name, None), cached_property)]
     if lost:
         raise Unstorable(f"this {cls.__name__} has attributes that are not fields: {', '.join(lost)}")

@@ -18,6 +18,7 @@ from pydantic import JsonValue
 from agentbook.base import codec
 from agentbook.base.codec.encoding import COLLECTIONS
 from agentbook.base.errors import ValueNotJournalable
+from agentbook.base.lazy_names import variable_of
 from agentbook.base.wrappers import try_wrap_foreign
 from agentbook.durable.calls.bytecode import compiled
 
@@ -157,7 +158,7 @@ class _FingerprintBuilder:
         held = {variable: self._held(f"{name} {variable}", value) for variable, value in captured}
         called: list[object] = []
         for variable in compiled(code).globals:
-            value = try_wrap_foreign(function.__globals__.get(variable))
+            value = try_wrap_foreign(variable_of(function.__globals__, variable))
             if isinstance(value, Declared) or (isinstance(value, FunctionType) and value.__module__ == module):
                 called.append(value)
         return [text, held, self.part(called)]

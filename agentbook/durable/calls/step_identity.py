@@ -24,6 +24,7 @@ from pydantic import BaseModel
 
 from agentbook.base import codec
 from agentbook.base.errors import ValueNotJournalable
+from agentbook.base.lazy_names import variable_of
 from agentbook.base.optional_libraries import as_written
 from agentbook.durable.calls.bytecode import compiled
 from agentbook.durable.calls.code_fingerprints import captured_values
@@ -128,7 +129,8 @@ def _variables(function: Callable[..., object], with_globals: bool) -> dict[str,
     code = compiled(function.__code__)
     found = captured_values(function)
     if with_globals and is_local and function.__module__ == "__main__":
-        found |= {name: function.__globals__[name] for name in code.globals if name in function.__globals__}
+        module = function.__globals__
+        found |= {name: variable_of(module, name) for name in code.globals if name in module}
     return {name: value for name, value in found.items() if name not in code.assigned}
 
 

@@ -62,6 +62,11 @@ def test_a_tool_needs_its_types_and_names_the_missing_one():
     with pytest.raises(ConfigError, match="cannot resolve the annotation 'Decimal'"):
         tool(replay="unsafe")(charge)
 
+    def archive(receipt: Receipt) -> None: ...
+
+    with pytest.raises(ConfigError, match="a field of a parameter's class has an annotation that cannot be resolved"):
+        tool(replay="unsafe")(archive)
+
 
 def test_the_crash_laboratory_names_the_missing_type():
     def local(tip: Decimal) -> None: ...

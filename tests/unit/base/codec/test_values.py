@@ -648,3 +648,12 @@ def test_an_error_whose_class_is_not_importable_keeps_its_nearest_importable_cla
 def test_an_error_is_not_restored_as_another_class_that_has_its_name():
     renamed = type("KeyError", (KeyError, ArithmeticError), {"__module__": "builtins"})
     assert type(error_from_stored(error_to_stored(renamed("x")))) is renamed
+
+
+@dataclass
+class Found[T]:
+    value: T
+
+
+def test_a_generic_dataclass_is_stored_without_its_type_arguments():
+    assert decode(encode(Found[int](1))) == Found(1)
