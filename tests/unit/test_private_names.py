@@ -117,7 +117,7 @@ PYDANTIC_AI = {
     "BaseDurabilityCapability._capability_declarations": "has the function that runs a sub-agent",
     "BaseDurabilityCapability._handles_deferred_tool_calls": "overridden: says whether the user settles deferred calls",
     "BaseDurabilityCapability._invoke_capability_operation": "overridden: keeps a sub-agent out of a durable unit",
-    "BaseDurabilityCapability._models_by_id": "no public method registers a model after construction",
+    "BaseDurabilityCapability._models_by_id": "`register_model` would share a model among all agents",
     "BaseDurabilityCapability._prepare_workspace": "overridden: accepts the workspace that a sub-agent inherits",
     "pydantic_ai._utils": "has the only switch with which a cancelled run does not wait for a tool's thread",
     "pydantic_ai._utils.abandon_threads_on_cancel": "that switch",

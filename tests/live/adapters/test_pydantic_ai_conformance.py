@@ -5,13 +5,12 @@ import itertools
 import uuid
 
 import pytest
+from pydantic_ai.durable_exec import conformance
 from support.delegation import calling_agent
 
 import agentbook
 from agentbook import Durable, Settings
 from agentbook.durable.journal.records import StepAttempt, StepError, StepValue
-
-conformance = pytest.importorskip("pydantic_ai.durable_exec.conformance", reason="Pydantic AI ships it since 2.82")
 
 
 class Engine:
