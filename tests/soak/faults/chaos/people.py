@@ -25,6 +25,7 @@ from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.journal.records import (
     Claim,
     Commit,
+    EffectKey,
     Record,
     StepAttempt,
     StepError,
@@ -343,6 +344,8 @@ def thrown_away(records: list[Record]) -> Iterator[str]:
                 holder, under_way = record.worker, {}
             case ToolIntent(replay="unsafe", child=None):
                 under_way[record.position] = record.name
+            case StepAttempt(once=EffectKey(entry=int())):
+                pass  # a duplicate executes nothing, and is in doubt as long as the owner of its key is
             case StepAttempt(replay="unsafe"):
                 under_way[record.name] = record.name
             case ToolResult(interrupted=None):
