@@ -56,7 +56,10 @@ async def outcome_with_reasons(
     messages: Collection[str] = (),
 ) -> object:
     be_patient()
-    watching = asyncio.create_task(watch(core, run, known, is_fork=is_fork))
+    if system.is_kernel() and not is_fork:
+        watching = asyncio.create_task(_report_missing_code(core, run))
+    else:
+        watching = asyncio.create_task(watch(core, run, known, is_fork=is_fork))
     try:
         async with core.worker.room_for_others(within_run(core.id)):
             return await outcome_of(core.connection, run, until_pause=until_pause, plain=plain, messages=messages)
@@ -67,7 +70,6 @@ async def outcome_with_reasons(
 async def watch(core: Core, run: str, known: set[str], *, is_fork: bool = False) -> None:
     """Report why a run is blocked, until cancelled. `known` collects reported reasons. Runs on the service loop."""
     if system.is_kernel() and not is_fork:
-        await _report_missing_code(core, run)
         return
     before: set[str] = set()
     pause = _PAUSE
