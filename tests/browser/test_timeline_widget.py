@@ -73,7 +73,7 @@ def gates(lab):
     ("gate", "cell", "notice"),
     [
         ("button-turn", "%%turn holder --run {0} --wait\n{0}", "Paused run {0} "),
-        ("button-call", "book.start(holder, '{0}', run_id='{0}').wait()", "Run {0} continues without this"),
+        ("button-call", "book.start(holder, '{0}', run_id='{0}').wait()", "Only the wait for run {0} has"),
     ],
 )
 def test_the_stop_button_pauses_a_turn_and_only_frees_another_wait(open_cells, gates, gate, cell, notice):
