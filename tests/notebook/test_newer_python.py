@@ -14,10 +14,11 @@ type Cents = int
 type Nested = list[Nested | Cents]
 type Pair[T] = tuple[T, T]
 UNSET = sentinel("UNSET")
+DISCOUNTS = [UNSET]
 
 @tool(replay="unsafe")
 def bill(cents: Cents, rest: Nested, pair: Pair[int]) -> int:
-    return fee(cents) + RATE + (UNSET is UNSET)
+    return fee(cents) + RATE + (DISCOUNTS[0] is UNSET)
 
 call = ToolCall("bill", {"cents": 2, "rest": [[1]], "pair": [1, 2]})
 script = [call, lambda request: str(request.messages[-1].output)]
