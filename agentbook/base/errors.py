@@ -343,18 +343,27 @@ class StepMismatch(ReplayMismatch):
         recorded: The name of the recorded step.
         attempted: The name of the call that was not started. Empty if the code ended without the recorded step.
         abandoned: True if a timeout, a cancellation or a halt hid the recorded step's result.
+        equal: True if the code has called the recorded step again, with equal arguments.
         arguments: The redacted arguments of the refused step, one ``name=value`` per line.
         run: The run id, once the error has left a ``book.run`` block. Otherwise empty.
     """
 
     def __init__(
-        self, message: str, recorded: str, attempted: str, *, abandoned: bool = False, arguments: str = ""
+        self,
+        message: str,
+        recorded: str,
+        attempted: str,
+        *,
+        abandoned: bool = False,
+        equal: bool = False,
+        arguments: str = "",
     ) -> None:
         JournalError.__init__(self, message)  # `ReplayMismatch` would build the message of a positional call
         self.position = recorded
         self.recorded = recorded
         self.attempted = attempted
         self.abandoned = abandoned
+        self.equal = equal
         self.arguments = arguments
         self.run = ""
 
@@ -566,7 +575,7 @@ def result_not_stored(problem: str) -> OutcomeUnknown:
 
 
 class NotStarted(AgentbookError):
-    """Raise this in a tool or step if its effect certainly did not happen."""
+    """Raise this in a tool or step if its effect certainly did not happen. A retry policy retries such a step."""
 
 
 class ModelError(AgentbookError):

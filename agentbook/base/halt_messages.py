@@ -106,6 +106,11 @@ def describe_unknown(name: str, cause: str, known: Known | None) -> str:
     return f"{' '.join(name.split())} {what_happened(known)}{separator}{reason}".removesuffix(separator)
 
 
+def how_to_declare(error_type: str) -> str:
+    """Say how an error becomes a known failure, as a clause."""
+    return f"if this error always means that nothing has happened, declare failed_on={error_type}"
+
+
 def how_to_resolve(run: str, subject: str, key: str, known: Known | None) -> str:
     """Say in at most three lines how to record the outcome of a call. The last line has room for another sentence."""
     command = f"{handle_code(run)}.resolve({subject!r}, value=…)"

@@ -167,7 +167,6 @@ class _BlockMatcher(StepMatcher):
 
     @override
     def _check_reuse(self, call: StepCall, name: str, task: CodeTask) -> None:
-        super()._check_reuse(call, name, task)
         execution = execution_of(task)
         if name not in execution.matched.finished and _has_only_objects(call):
             execution.warn(
@@ -283,7 +282,7 @@ def _replaceable_value(call: StepCall, step: NamedStep) -> StepValue | None:
         return None
 
     is_in_saga = step.saga or call.saga
-    if call.replay != "safe" or step.marker or is_in_saga:
+    if call.replay != "safe" or step.marker or value.is_effect or is_in_saga:
         return None
     if call.attached or value.source:
         return None

@@ -4,6 +4,21 @@ import { setTimeout as sleep } from "node:timers/promises";
 class Refused extends Error {}
 const wellFormed = (_, value) => (typeof value === "string" ? value.toWellFormed() : value);
 const described = (error) => ({ type: error?.name || "Error", message: String(error?.message ?? error) });
+const statusOf = (error) => [error?.status, error?.statusCode, error?.response?.status].find(Number.isInteger) ?? 0;
+
+/** Throw this in a tool if it has had no effect. After most other errors, a repetition needs an approval. */
+export class ToolError extends Error {
+  name = "ToolError";
+}
+
+/** Return true if a service has turned the request away, or was not reached. */
+function isRejected(error) {
+  const status = statusOf(error),
+    headers = error?.headers ?? error?.response?.headers;
+  if (status === 503 || status === 529) return Boolean(headers?.get?.("retry-after") ?? headers?.["retry-after"]);
+  if (status) return [501, 505].includes(status) || (status >= 400 && status < 500 && ![408, 409].includes(status));
+  return ["ECONNREFUSED", "ENOTFOUND"].includes(error?.cause?.code ?? error?.code);
+}
 
 /** Return true if an error, or any error that it wraps, is a timeout or a lost connection: the outcome is then unknown. */
 function isLost(error, seen = new Set()) {
@@ -18,12 +33,7 @@ function isLost(error, seen = new Set()) {
   )
     return true;
   if (error.killed === true || typeof error.signal === "string") return true; // a child process
-  if (
-    [error.status, error.statusCode, error.response?.status].some((status) =>
-      [502, 504, 520, 524, 599].includes(status),
-    )
-  )
-    return true;
+  if (statusOf(error) >= 500 && statusOf(error) < 600 && !isRejected(error)) return true;
   return [error.cause, error.errors].flat().some((inner) => isLost(inner, seen));
 }
 
@@ -125,7 +135,10 @@ async function turn(task, { model, name: modelName, tools = {} }, ask, say, sign
       return { output: await tool.run(calls[i].input ?? {}, { key, emit, signal }) };
     } catch (error) {
       if (error instanceof Refused) throw error;
-      if (!isLost(error) || tool.replay === "safe") return { error: described(error) };
+      if (tool.replay === "safe") return { error: described(error) };
+      if (tool.failed_on?.(error) || (isRejected(error) && !isLost(error)))
+        return { error: { ...described(error), failed: true } };
+      if (!isLost(error) && (tool.on_unknown !== "halt" || error instanceof ToolError)) return { error: described(error) };
       return tool.on_unknown === "halt" ? null : { interrupted: { cause: String(error) } };
     }
   }

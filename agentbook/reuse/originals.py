@@ -28,6 +28,7 @@ from agentbook.durable.journal.records import (
     REPORT_FIELDS,
     Answer,
     CallReport,
+    Doubt,
     ErrorInfo,
     InputPlaced,
     Interruption,
@@ -68,7 +69,7 @@ class OriginalCall(CallReport, BaseModel):
         changes: the arguments that a reviewer replaced.
         state: ``open`` if it has no outcome that a fork may use. A sub-agent is open, because it is entered. A question
             that timed out is ``unknown``.
-        interruption: with `is_resolved`, as in `Use`.
+        interruption: with `is_resolved` and `doubt`, as in `Use`.
         unknown_key: in a try's ledger, the key of the executed call whose unknown outcome this is.
     """
 
@@ -89,6 +90,7 @@ class OriginalCall(CallReport, BaseModel):
     raised: JsonValue = None
     interruption: Interruption | None = None
     is_resolved: bool = False
+    doubt: Doubt | None = None
     unknown_key: str | None = None
 
 
@@ -285,7 +287,7 @@ def _usable(calls: Sequence[Call], path: Sequence[Call]) -> list[Call]:
 
 def _as_point(call: OriginalCall, value: list[JsonValue]) -> OriginalCall:
     """Clear the outcome of the call at a fork's point, or replace it with the user's value."""
-    fields: dict[str, object] = {"state": "open", "error": None, "raised": None, "changes": {}}
+    fields: dict[str, object] = {"state": "open", "error": None, "raised": None, "doubt": None, "changes": {}}
     # A value that the user supplies keeps the call's changes to the run's state, but nothing else of its report.
     fields |= {name: getattr(CallReport, name) for name in REPORT_FIELDS if name != "changed"}
     if value:
@@ -437,6 +439,7 @@ def frozen_call(call: Call, calls: Sequence[Call]) -> OriginalCall:
         frozen.value = end.value
         frozen.error = end.error
         frozen.raised = getattr(end.record, "raised", None)
+        frozen.doubt = getattr(end.record, "doubt", None)
         frozen.is_resolved = isinstance(end.record, Resolution)
     if end is not None and frozen.state == "known":
         for name, reported in end.report.filled().items():

@@ -193,7 +193,7 @@ class SessionSteps:
     async def is_new_try(self, name: str, pinned_before: int) -> bool:
         """Return whether a failed step would run again, instead of raising its recorded error."""
         since = self.run.execution.since
-        return not self.run.checks.ended and self.run.facts.seen_error(name, since, pinned_before) is None
+        return not self.run.checks.ended and self.run.facts.error_of_same_try(name, since, pinned_before) is None
 
     async def on_run_loop[**P, T](self, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
         with self.redactor.activated():

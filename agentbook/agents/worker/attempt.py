@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import cast
 
@@ -24,21 +24,25 @@ from agentbook.base.errors import (
     JournalUnavailable,
     ModelError,
     NotRecorded,
+    NotStarted,
     Paused,
     RunEnded,
     Signal,
     UsageError,
 )
-from agentbook.base.halt_messages import DETAIL, EXPIRED_DEADLINE, WithoutMessages, how_to_drop_messages
+from agentbook.base.halt_messages import DETAIL, EXPIRED_DEADLINE, WithoutMessages, how_to_declare, how_to_drop_messages
 from agentbook.base.optional_libraries import loaded_class
 from agentbook.base.provider_errors import is_outage, is_permanent, is_refusal
 from agentbook.durable.calls.approval_decision import DroppedCall
 from agentbook.durable.calls.holds import halt_for_other_run
 from agentbook.durable.calls.replay.code_tasks import is_cancelled
+from agentbook.durable.calls.replay.escaped_errors import Escape
 from agentbook.durable.journal.error_locations import is_raised_in_cell, place_in_user_code
 from agentbook.durable.journal.error_outcomes import with_transport_cause
+from agentbook.durable.journal.fold import NamedStep
 from agentbook.durable.journal.records import ErrorInfo
 from agentbook.durable.journal.tool_results import as_written, error_info, errors_in
+from agentbook.durable.journal.unknown_outcomes import halted_by_error, shown_name, start_of, unpaused_halt
 from agentbook.durable.journal.wrapped_errors import redactor_for
 from agentbook.models.api_keys import without_keys
 from agentbook.models.model import is_forced
@@ -118,8 +122,13 @@ async def _end(turn: Turn, error: BaseException) -> None:
     may_go_on = run.step.retry is None or turn.attempt < run.step.retry.max_attempts
     workflow = None if run.what == "agent" else turn.workflow
     advice = ""
-    if workflow is not None and may_go_on and not (_is_declared(error) or _undoes(turn)):
-        advice = await workflow.note_escaped(error)
+    if workflow is not None and not (_is_declared(error) or _undoes(turn)):
+        is_doubtful = bool(workflow.doubtful_steps(error))  # the run then outlasts its retry policy
+        escape = await workflow.note_escaped(error) if may_go_on or is_doubtful else Escape()
+        advice = escape.advice
+        # The next execution asks a step's reconciler.
+        if escape.unknown and not (advice or (may_go_on and all(start_of(step).reconciles for step in escape.unknown))):
+            raise await _halt_at(turn, error, escape.unknown)
     if not (advice or _halts_run(turn, error)):
         retriable = _is_retriable(error)
         pause = error.retry_after if retriable and isinstance(error, ModelError) else None
@@ -148,6 +157,14 @@ async def _end(turn: Turn, error: BaseException) -> None:
     await turn.halt(error, cause, info, problem=problem, without=without)
 
 
+async def _halt_at(turn: Turn, error: BaseException, steps: Sequence[NamedStep]) -> Paused:
+    """Halt the run until the user has resolved the steps whose doubtful errors have left the code."""
+    log.info("Run %s is halted because a step raised an exception", turn.run, exc_info=error)
+    await turn.cancel_steps()
+    journal = await turn.journal()
+    return await journal.block([unpaused_halt(halted_by_error(step), brief=True) for step in steps])
+
+
 def _explain_journal_error(turn: Turn, error: JournalError) -> str:
     cause = f"{type(error).__name__}: {as_written(error)}"
     if error.reason in ("replay_mismatch", "journal_truncated"):  # these have another way on, and name it
@@ -169,6 +186,12 @@ async def _how_to_fix(turn: Turn, error: BaseException, info: ErrorInfo) -> str:
     # An agent keeps the functions that it was created with, so rerunning the fixed cell alone has no effect.
     is_agent_in_cell = turn.task.snapshot.what == "agent" and is_raised_in_cell(info)
     again = " (also rerun the cell that creates the agent)" if is_agent_in_cell else ""
+    doubtful = turn.workflow.doubtful_steps(error) if turn.workflow and turn.task.snapshot.what == "agent" else ()
+    if doubtful:
+        return (
+            f"Fix the error{again}. {shown_name(start_of(doubtful[0]))} may have taken effect before it, so a "
+            f"repetition needs your approval; {how_to_declare(info.type)}."
+        )
     return f"Fix the error{again}. Completed calls are not repeated."
 
 
@@ -224,7 +247,7 @@ def _is_retriable(error: BaseException) -> bool:
     """Return True if another attempt may help. agentbook's own errors are deterministic."""
     if all(map(is_permanent, errors_in(error))):  # a group may have the errors of a model and of its fallbacks
         return False
-    return isinstance(error, ModelError) or not isinstance(error, AgentbookError)
+    return isinstance(error, ModelError | NotStarted) or not isinstance(error, AgentbookError)
 
 
 def _is_declared(error: BaseException) -> bool:

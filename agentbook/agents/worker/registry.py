@@ -18,6 +18,7 @@ from agentbook.agents.worker.turn import Turn
 from agentbook.base.errors import ConfigError, SagaAborted
 from agentbook.durable.calls.call_policy import Reconcile
 from agentbook.durable.calls.named.workflow_context import WorkflowContext
+from agentbook.durable.journal.error_origins import declare_own
 from agentbook.durable.journal.tool_results import error_info
 
 HandlerFunction = Callable[[Turn], Awaitable[None]]
@@ -56,9 +57,7 @@ def registration_of(what: Runnable) -> Registration:
             )
         case Handler():
             undo = partial(handler_undone, handler=what)
-            return Registration(
-                what.name, lambda turn: what.function(TaskContext(turn)), what.code, task=what, undo=undo
-            )
+            return Registration(what.name, partial(_handler_turn, what), what.code, task=what, undo=undo)
         case WorkflowFunction():
             turn = partial(workflow_turn, flow=what)
             undo = partial(workflow_undone, flow=what)
@@ -98,8 +97,14 @@ def _handler_of(agent: BaseAgent, run_turn: AgentTurn) -> HandlerFunction:
     return lambda turn: run_turn(turn, agent, sub_agents_of(turn, agent))
 
 
+async def _handler_turn(handler: Handler, turn: Turn) -> None:
+    declare_own(handler.function)
+    await handler.function(TaskContext(turn))
+
+
 async def workflow_turn(turn: Turn, flow: WorkflowFunction) -> None:
     run = await turn.durable_run()
+    declare_own(flow.function)
     try:
         with run.code():
             output = await flow.function(WorkflowContext(run), turn.task.input)

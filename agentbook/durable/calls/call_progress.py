@@ -74,7 +74,7 @@ class Positions:
         calls += [call for call in fold.unmatched_calls() if call.intent and call.intent.seq < fold.facts.code_changed]
         for call in calls:
             intent = call.intent
-            has_failed = not call.outcome_unknown and call.result and call.result.error
+            has_failed = not (call.outcome_unknown or call.in_doubt) and call.result and call.result.error
             if intent is None or intent.replay == "safe" or has_failed or intent.iteration != fold.iteration:
                 continue
             if intent.seq > fold.facts.excused_before(step):

@@ -299,6 +299,8 @@ async def read_memo(connection: Connection, run: str, step: str, stored_memo: St
 async def only_user_records_since(connection: Connection, run: str, step: str, paused: int) -> bool:
     """Return whether only resolutions and overrides were written after the pause at sequence `paused`."""
     since = await read_journal(connection, run, step, start=paused + 1)
+    if any(isinstance(record, StepRuling) and record.ruling == "retried" for record in since):
+        return False  # the suspended code has already received the error of that step
     return all(isinstance(record, Resolution | StepRuling) for record in since)
 
 

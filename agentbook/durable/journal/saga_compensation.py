@@ -6,6 +6,7 @@ not only those that returned:
 | the call | status |
 |---|---|
 | failed, did not start, or did not happen | ``skip`` |
+| has raised an error that may have followed its effect | ``doubtful``: the rollback goes on, and reports it |
 | has a compensation, but an interceptor supplied its result | ``undo``, which is only recorded, and then ``skip`` |
 | has an unknown outcome | ``unknown``: the rollback halts until the user resolves it |
 | completed, and has a compensation | ``undo``, or ``done`` once the compensation has run |
@@ -31,7 +32,7 @@ from agentbook.durable.journal.fold import Facts, NamedStep, PastCall, tool_call
 from agentbook.durable.journal.records import ErrorInfo, Record, SagaCompensated, StepAttempt, StepValue, ToolIntent
 from agentbook.durable.journal.unknown_outcomes import start_of
 
-UndoStatus = Literal["skip", "unknown", "undo", "done", "uncompensated", "missed", "child"]
+UndoStatus = Literal["skip", "unknown", "doubtful", "undo", "done", "uncompensated", "missed", "child"]
 
 Undoable = Callable[[str], bool]
 """A predicate: whether the tool or step with the given name has a compensation."""
@@ -104,7 +105,7 @@ class RollbackSummary:
         undone: the compensated calls in order, each with the sequence of its `saga.compensated` record. A sub-agent's
             calls are in its own journal.
         uncompensated: the completed calls that were not compensated.
-        unknown: the calls whose outcome is unknown.
+        unknown: the calls whose outcome is unknown or in doubt.
     """
 
     cause: ErrorInfo | None = None
@@ -222,12 +223,12 @@ def summary_of(plan: Sequence[CallToUndo], facts: Facts, name_of: Namer = lambda
         calls=tuple(map(name_of, plan)),
         undone=tuple(sorted(undone)),
         uncompensated=tuple(name_of(call) for call in plan if call.status == "uncompensated"),
-        unknown=tuple(name_of(call) for call in plan if call.status == "unknown"),
+        unknown=tuple(name_of(call) for call in plan if call.status in ("unknown", "doubtful")),
     )
 
 
-Ending = Literal["returned", "unknown", "nothing"]
-"""Whether a call has an effect to compensate: yes (``returned``), possibly (``unknown``) or no (``nothing``)."""
+Ending = Literal["returned", "unknown", "doubtful", "nothing"]
+"""Whether a call has an effect to compensate: yes (``returned``), no (``nothing``), or possibly."""
 
 
 def _status(
@@ -238,8 +239,8 @@ def _status(
         return "skip" if undo.skipped else "done"
     if ending == "nothing" or (safe and not undoable):
         return "skip"
-    if ending == "unknown":
-        return "unknown"
+    if ending in ("unknown", "doubtful"):
+        return ending
     return "undo" if undoable else "uncompensated"
 
 
@@ -251,6 +252,10 @@ def _of_step(step: NamedStep, facts: Facts, undoable: Undoable) -> CallToUndo:
         ending = "unknown"
     elif step.final_record is not None and has_happened:
         ending = "returned"
+    elif step.in_doubt:
+        ending = "doubtful"
+    elif step.has_happened_unseen:  # the code has no value with which to compensate it
+        return CallToUndo(step, "uncompensated")
 
     if any(ruling.ruling == "undone" and ruling.was == start.name for ruling in facts.rulings):
         return CallToUndo(step, "skip")
@@ -271,7 +276,7 @@ def _ending(call: PastCall) -> Ending:
         return "unknown"
     if call.happened:
         return "returned"
-    return "nothing"
+    return "doubtful" if call.in_doubt else "nothing"
 
 
 def _is_end(step: NamedStep) -> bool:

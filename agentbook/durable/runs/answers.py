@@ -380,6 +380,8 @@ async def resolve(
         is_idle=partial(is_idle, connection, snapshot, has_key=answer.intent is not None),
     )
     await resume_resolved(connection, snapshot, record)
+    if snapshot.status == "halted" and resolutions.has_ended_halt(await storage.fold_of(connection, snapshot), subject):
+        await resume(connection, root_of(run))
 
 
 async def resume_resolved(connection: Connection, run: RunSnapshot, last: Resolution | None) -> None:

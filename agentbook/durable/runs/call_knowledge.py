@@ -23,6 +23,7 @@ from agentbook.durable.journal.unknown_outcomes import (
     Halted,
     Outcome,
     Start,
+    is_resolvable,
     permitted_outcomes,
     start_of,
     started_calls,
@@ -102,7 +103,7 @@ async def find_by_key(connection: Connection, key: str) -> StoredCall | None:
 
 async def knowledge_of(connection: Connection, found: StoredCall | None) -> Knowledge:
     """Return what the journals and the call's process know. A copy or a duplicate shares that of the executed call."""
-    if found is None or not found.call.outcome_unknown:
+    if found is None or not is_resolvable(found.call):
         return Knowledge()
     start = start_of(found.call)
     is_busy = await _is_busy(connection, found)

@@ -13,7 +13,7 @@ from agentbook.durable.journal.approval_requests import key_of_approval
 from agentbook.durable.journal.block_steps import Tries
 from agentbook.durable.journal.fold import Facts, NamedStep
 from agentbook.durable.journal.records import Overrun
-from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
+from agentbook.durable.journal.unknown_outcomes import halted_by_error, unpaused_halt
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import open_children
 from agentbook.durable.runs.dispatching import halts_of, overrun
@@ -83,9 +83,10 @@ class _BlockDriver(Driver):
             return alive and named.error is None and fold.holder.claim == named.marker.claim
 
         halts: list[ResumeHalt] = []
-        for named in fold.facts.steps.values():
-            if named.outcome_unknown and not named.interruption and not in_flight(named):
-                halts.append(unpaused_halt(Halted(named, named.why_unknown), book=fold.book))
+        for name, named in fold.facts.steps.items():
+            blocks_repeat = named.in_doubt and fold.facts.holds_repeat(name)
+            if blocks_repeat or (named.outcome_unknown and not named.interruption and not in_flight(named)):
+                halts.append(unpaused_halt(halted_by_error(named), book=fold.book))
         for child in await open_agents(connection, run):
             halts += await halts_of(connection, child) or ()
         return halts

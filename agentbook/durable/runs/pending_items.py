@@ -372,6 +372,9 @@ def _for_mismatch(item: Waiting, refused: Mismatch) -> Iterator[PermittedAnswer]
         "added": f"New call: execute {refused.attempted}",
         "removed": f"The code no longer calls {refused.recorded}",
     }
+    if refused.equal:
+        labels["renamed"] = "Do not repeat it: use the first result"
+        labels["added"] = f"Execute {refused.attempted} again"
     if refused.dropped:
         labels["removed"] = f"Continue without the call of {refused.dropped}"
     if refused.abandoned:

@@ -51,13 +51,14 @@ async def review(connection: Connection, run_id: str) -> None:
             calls = [item.call for item in await _unknown_in_tree(connection, await storage.fold_of(connection, run))]
             reviewed = run.model_copy(update={"unknown_steps": any(map(is_unresolved, calls))})
             if run.finished or run.awaits_message:
-                reviewed = reviewed.with_step(doubts=[call_name(start_of(call)) for call in calls])
+                unknown = [call for call in calls if call.outcome_unknown]
+                reviewed = reviewed.with_step(doubts=[call_name(start_of(call)) for call in unknown])
             if reviewed == run or await storage.save(connection, reviewed, current.seq):
                 return
 
 
 async def _unknown_in_tree(connection: Connection, root: Fold) -> list[EarlierCall]:
-    return [item for item in await earlier_calls(connection, root, {}) if item.status == "unknown"]
+    return [item for item in await earlier_calls(connection, root, {}) if item.status in ("unknown", "doubtful")]
 
 
 def _has_ended(call: Call) -> bool:

@@ -37,7 +37,7 @@ from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall, prepare_by_input
 from agentbook.durable.journal import approval_requests, replay_by_position
 from agentbook.durable.journal.call_sources import read_source
-from agentbook.durable.journal.error_outcomes import names_interruption
+from agentbook.durable.journal.error_outcomes import doubt_about_report, names_interruption
 from agentbook.durable.journal.fold import PastCall
 from agentbook.durable.journal.model_requests import RequestPart, digest_of, parts_of
 from agentbook.durable.journal.payloads import filled
@@ -83,6 +83,11 @@ class RemoteError(RemoteBody):
 
     type: Name = "Error"
     message: str
+    failed: bool = Field(
+        False,
+        description="True if an unsafe tool certainly had no effect. Otherwise a call that may repeat it needs an "
+        "approval, unless `type` is `ToolError` or `NotStarted`.",
+    )
 
     @property
     def raised(self) -> ToolError:
@@ -411,13 +416,22 @@ class RemoteTurn:
         # Any worker may report that an open call was interrupted. Only the worker that runs a call knows more.
         intent = call.intent.seq if result.interrupted and call.open else self._running_intent(call)
         fields: dict[str, object] = {"position": call.position, "intent": intent, "ms": self._elapsed_ms(call.position)}
-        cause = "" if result.error is None else f"{result.error.type}: {result.error.message}"
+        error = result.error
+        cause = "" if error is None else f"{error.type}: {error.message}"
+        doubt = None
+        is_unknown = False
+        if error is not None and call.intent.replay == "unsafe" and not error.failed:
+            doubt = doubt_about_report(error.type, error.message)
+            # A key blocks other runs without halting them, so the call must be pending.
+            is_unknown = names_interruption(cause) or bool(doubt and call.intent.once)
         if result.interrupted is not None:
             fields["interrupted"] = Interruption(partial=list(call.partial), cause=result.interrupted.cause)
-        elif call.intent.replay == "unsafe" and names_interruption(cause):
+        elif is_unknown:
             fields["interrupted"] = Interruption(partial=list(call.partial), cause=cause)
         elif result.error is not None:
             fields["error"] = error_info(result.error.raised)
+            if doubt is not None:
+                fields["doubt"] = doubt
         else:
             fields["output"] = codec.encode(result.output, "output")
         failpoint("inside_tool", self._turn.iteration, call.intent.name)

@@ -46,7 +46,7 @@ from agentbook.durable.calls.named.steps import Steps
 from agentbook.durable.calls.pausing import PauseCoordinator, UsageChecks
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.replay.code_execution import execution_behind
-from agentbook.durable.calls.replay.code_tasks import is_cancelled, logical_time
+from agentbook.durable.calls.replay.code_tasks import is_cancelled
 from agentbook.durable.calls.replay.replay_catch_up import may_have_effect
 from agentbook.durable.calls.replay.replay_order import START_TICKS, yield_to_loop
 from agentbook.durable.calls.run_services import RunServices
@@ -342,7 +342,7 @@ class Sagas:
             code = self.declared.get(saga, SagaCode())
             plan = saga_compensation.plan_saga(facts, saga, code.compensations.__contains__)
             # A failed saga has reported its uncompensated steps in `SagaAborted`.
-            settled = ("skip", "done", "uncompensated") if saga in facts.failed else ("skip", "done")
+            settled = ("skip", "done", "uncompensated", "doubtful") if saga in facts.failed else ("skip", "done")
             steps = [call.subject for call in reversed(plan) if call.status not in settled]
             if steps and not (code.succeeded or saga in enclosing):
                 raise UsageError(
@@ -449,7 +449,7 @@ class Sagas:
                 raise aborted from self._cause(saga, error)
             for call in self.declared[saga].steps.values():
                 if call.agent is not None:  # even if its caller was cancelled, an equal call is now another try
-                    execution_behind(call).matched.finished.setdefault(call.name, logical_time())
+                    execution_behind(call).matched.finished.add(call.name)
             await self._mark_settled(saga)  # inside the block, or a sibling's question would pause the run first
         if cancelled_by_code:
             if aborted.uncompensated:

@@ -45,7 +45,7 @@ from agentbook.durable.calls.replay.code_execution import (
     execution_behind,
     execution_of,
 )
-from agentbook.durable.calls.replay.code_tasks import CodeTask, logical_time, running_steps
+from agentbook.durable.calls.replay.code_tasks import CodeTask, running_steps
 from agentbook.durable.journal.approval_requests import CallToApprove, approval_id
 from agentbook.durable.journal.records import Answer, Mismatch, StepAbandoned
 from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
@@ -325,6 +325,9 @@ class StepRunner:
             execution_of(caller).refusals.mismatch = mismatch
             if mismatch.abandoned and self._steps.facts.refused_fallbacks.get(mismatch.attempted) != mismatch.recorded:
                 await self._journal.writer.append(StepAbandoned(name=mismatch.recorded, fallback=mismatch.attempted))
+            if mismatch.equal and execution_of(caller).order.block_loop is not None:
+                # A loop would catch an exception, and go on without its remaining items. The block raises `mismatch`.
+                raise HaltSignal(self._place.run, str(mismatch), mismatch=Mismatch.of(mismatch))
             raise mismatch
         after = execution_of(caller).errors.observed() if mismatch.abandoned else []
         details = Mismatch.of(mismatch).model_copy(update={"after": after})
@@ -353,6 +356,8 @@ class StepRunner:
         for call in calls:
             if call.policy.replay == "unsafe":
                 self._note_finished(execution, call)
+        if not execution.matched.has_written and any(end.record for end in ends):
+            execution.matched.has_written = any(not call.policy.read_only and call.role != "model" for call in calls)
         failed = [end for end in ends if end.error is not None and end.seq]
         if failed:
             self._note_errors(execution, calls, failed)
@@ -361,8 +366,7 @@ class StepRunner:
         """Note that the code receives the outcome of an unsafe step, and report a call that only shares a result."""
         finished = execution.matched.finished
         is_first = call.name not in finished
-        if is_first:
-            finished[call.name] = logical_time()
+        finished.add(call.name)
         step = self._steps.facts.steps.get(call.name)
         if step is not None and call.effect:
             execution.abandoned.received_by_key(self._steps.facts, step)

@@ -83,12 +83,15 @@ class InFlightStep:
         storing_outcome: True while the outcome of a safe step is being stored. A timeout does not wait for that write,
             because it would not wait in a replay either.
         order: as `Use.order`.
+        key_name: as in `StepCall`.
+        home: the package of an adapter's tool, as for `is_own_raise`.
     """
 
     cancelled = False
     storing_outcome = False
     callers = 0
     order = 0
+    home = ""
     outcome: StepOutcome | Hold | BaseException | None = None
     _task: asyncio.Task[None] | None = None
     _cancellable: asyncio.Task[object] | None = None
@@ -96,6 +99,7 @@ class InFlightStep:
     def __init__(self, journal: object, call: StepCall) -> None:
         self.name = call.name
         self.waits_for_run = call.waits_for_run
+        self.key_name = call.key_name
         self._scope = StepScope(journal, call.name, call.caller)
         self._waiters: list[asyncio.Future[None]] = []
 

@@ -101,7 +101,7 @@ class WorkflowRuntime:
         self.checks = UsageChecks(journal, services)
         self.named = NamedRecords(journal.writer)
         self.steps = self.steps_class(journal, self.named, services)
-        self.matcher = self.matcher_class(self.named, services.prefix)
+        self.matcher = self.matcher_class(self.named, services.prefix, self.steps.safe_effects.read_outside)
         self.main = CodeExecution(journal.writer, services, self.unmatched_class)
         self.main.run = self
         self.main.timers.expired = self._expired
@@ -321,11 +321,15 @@ class WorkflowRuntime:
                 await self.runner.refuse(mismatch, root)
         self.main.over = True
 
-    async def note_escaped(self, error: BaseException, block: CodeExecution | None = None) -> str:
-        """Record that an error has left the code. Return advice if a new try would only raise it again."""
+    async def note_escaped(self, error: BaseException, block: CodeExecution | None = None) -> escaped_errors.Escape:
+        """Record that an error has left the code."""
         if self.checks.ended or self.journal.stopped:
-            return ""
+            return escaped_errors.Escape()
         return await escaped_errors.note_escaped(self.journal.writer, block or self.main, error)
+
+    def doubtful_steps(self, error: BaseException) -> list[NamedStep]:
+        """Return the steps in doubt whose errors leave the code with `error`."""
+        return escaped_errors.doubtful_steps(self.facts, self.main, error)
 
     async def note_skipped_steps(self) -> None:
         """Mark the unsafe steps that a tool's replay has not reached, because the tool's result does not show them."""

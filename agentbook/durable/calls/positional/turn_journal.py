@@ -53,6 +53,7 @@ from agentbook.durable.calls.tool_call_types import PreparedCall, ToolCall, Tool
 from agentbook.durable.journal import replay_by_position
 from agentbook.durable.journal.approval_reasons import reason_text
 from agentbook.durable.journal.checkpoints import copied
+from agentbook.durable.journal.error_outcomes import ErrorTypes
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.model_requests import credentials_of
@@ -268,6 +269,7 @@ class TurnJournal:
         approve: Approve = False,
         reconcile: Reconcile | None = None,
         once: str | None = None,
+        failed_on: ErrorTypes | None = None,
     ) -> ToolOutcome:
         """Execute one tool call durably: record its intent, run it, and record its result.
 
@@ -280,6 +282,7 @@ class TurnJournal:
             approve: True if the call needs an approval, or a function of the input that decides.
             reconcile: ``reconcile(input, key)`` looks up an unknown outcome before an operator is asked.
             once: The effect key of an unsafe call, or a template over its input; see `agentbook.tool`.
+            failed_on: Exception types after which the effect certainly did not happen.
 
         Returns:
             The outcome, with one of `output`, `error` (the tool raised; the exception is not raised here) and
@@ -289,7 +292,9 @@ class TurnJournal:
             ReplayMismatch: A different call is recorded at this position.
             Fenced: Another worker has claimed the run.
         """
-        policy = CallPolicy(replay=replay, on_unknown=on_unknown, approve=approve, reconcile=reconcile, once=once)
+        policy = CallPolicy(
+            replay=replay, on_unknown=on_unknown, approve=approve, reconcile=reconcile, once=once, failed_on=failed_on
+        )
         prepared = prepare_for_handler(call, policy, run)
         return (await self.tools([prepared]))[0]
 

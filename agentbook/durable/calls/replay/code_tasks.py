@@ -24,6 +24,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from agentbook.base import system
 from agentbook.base.private_names import require_private_names
 from agentbook.durable.calls.executions import prolonging
+from agentbook.durable.calls.replay import cleanup
 from agentbook.durable.calls.replay.replay_order import ReplayOrder
 from agentbook.durable.calls.scopes import Scope
 from agentbook.durable.journal.error_locations import remember_user_line
@@ -83,8 +84,6 @@ class CodeTask:
         children: how many tasks it has started.
         outer_fan_out: that of the outermost task in `path`. The timeline lists the tasks of one together.
         started: the `logical_time` of its start, up to which it shares its parent's counts.
-        waited: the `logical_time` of its latest durable sleep or question. In
-            ``while True: await run.step("bill", bill); await run.sleep(…)`` the second bill must not be skipped.
         asyncio_task: the task that it represents, while that runs and if it is known. It tells of cancellations.
         callbacks: how many callbacks it has scheduled since its last durable call. Without a limit on them,
             ``while not done: await asyncio.sleep(0)`` would keep every result from the other tasks.
@@ -111,7 +110,6 @@ class CodeTask:
         "path",
         "started",
         "unsafe_steps",
-        "waited",
     )
 
     def __init__(self, execution: TaskOwner, path: tuple[int, ...] = (), parent: CodeTask | None = None) -> None:
@@ -123,7 +121,7 @@ class CodeTask:
         # Inherited, because a task can also spin by starting one short task after another.
         self.callbacks: int = 0 if parent is None else parent.callbacks
         self.overdue = self.after_block = False
-        self.children = self.waited = 0
+        self.children = 0
         self.outer_fan_out: FanOut | None = None
         self._fan_out: FanOut | None = None  # that of its children, until all of them have ended
         self._ended_children = 0
@@ -150,8 +148,7 @@ class CodeTask:
         self.asyncio_task = None
         self.execution.tasks.discard(self)
         self.parent._ended_children += 1
-        # The parent takes over the waits and counts, so that `await create_task(f())` is like `await f()`.
-        self.parent.waited = max(self.parent.waited, self.waited)
+        # The parent takes over the counts, so that `await create_task(f())` is like `await f()`.
         self.execution.task_ended(task, self.parent)
         for call, history in self._counts.items():
             self.parent._set_count(call, max(history[-1][1], self.parent._count(call)))
@@ -369,6 +366,7 @@ def tracked_task[T](loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T
     child = parent.start_child()
     context.run(active_task.set, child)
     context.run(remember_user_line)
+    context.run(cleanup.hand_over, keeps=True)
     if isinstance(loop, UserLoop):
         loop.count_callbacks()
     task = asyncio.Task(work, loop=loop, context=context, **options)

@@ -1,0 +1,82 @@
+"""The safe steps that count as effects, because a replay must not pass over them (internals/calls.md, Safe effects).
+
+- **A step that has read its idempotency key** is safe only under that key. With other arguments it would get another
+  key, and the service would pay again.
+- **A step that cleans up after an error**, in ``finally`` or at the exit of ``async with``, may undo an earlier step.
+  A retry would replay that step's result, and go on without the seat that it had reserved.
+
+Their outcomes have ``is_effect``, so that changed code must match them as it matches an unsafe step.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from agentbook.base.errors import Signal
+from agentbook.durable.calls.named.step_functions import StepCall
+from agentbook.durable.calls.replay.code_execution import execution_behind
+from agentbook.durable.calls.tool_call_types import tool_of
+
+if TYPE_CHECKING:
+    from agentbook.durable.journal.fenced_writer import Writer
+
+
+class KeyNotAdmitted(Signal):
+    """Ends a safe function that asks for its key while the replay is behind. It runs again once the gate admits it."""
+
+
+class SafeEffects:
+    """Observes which safe steps of one claim read their idempotency keys.
+
+    Only the call of `WorkflowContext.key` shows that a new step is an effect. If the gate might hold such a step, that
+    call raises `KeyNotAdmitted`, before the function can have sent the key.
+
+    Attributes:
+        read_outside: the names whose keys the code has read outside of their steps.
+    """
+
+    __slots__ = ("_readers", "_unadmitted", "read_outside")
+
+    def __init__(self) -> None:
+        self.read_outside: set[str] = set()
+        self._readers: set[str] = set()
+        self._unadmitted: set[str] = set()
+
+    def note_read(self, step: str) -> None:
+        """Note that the function of a step reads a key. Call it in any thread."""
+        self._readers.add(step)
+        if step in self._unadmitted:
+            raise KeyNotAdmitted(f"Step {step!r} waits until the replay has caught up.")
+
+    def was_stopped(self, call: StepCall) -> bool:
+        """Return whether `note_read` has raised in the function of a step, which may have caught that."""
+        return call.name in self._unadmitted and call.name in self._readers
+
+    def counts(self, call: StepCall) -> bool:
+        """Return whether a safe step is known to be an effect."""
+        if not call.may_be_safe_effect:
+            return False
+        tool = tool_of(call.function)
+        has_key = call.name in self._readers or call.asked in self.read_outside or bool(tool and tool.wants_call)
+        return has_key or call.cleans_up
+
+    def needs_gate(self, writer: Writer, call: StepCall) -> bool:
+        """Return whether a safe step that is about to start must pass the gate as an unsafe one does."""
+        self._unadmitted.discard(call.name)
+        execution = execution_behind(call)
+        unmatched = execution.unmatched
+        facts = writer.fold.facts
+        if not unmatched or call.name in facts.steps:
+            return False
+        if unmatched.was_unsafe(facts, call):
+            return True
+        if not call.may_be_safe_effect or call.cleans_up:
+            return False
+        related = list(unmatched.relevant_to(writer, call.asked, call, execution.order.first_released))
+        if not related:
+            return False
+        has_namesake = any(start.replay == "safe" and facts.steps[start.name].asked == call.asked for start in related)
+        if has_namesake or self.counts(call):
+            return True
+        self._unadmitted.add(call.name)
+        return False
