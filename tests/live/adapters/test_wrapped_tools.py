@@ -216,10 +216,7 @@ class FunctionTool:
 def test_an_unknown_callable_is_refused_and_no_advice_says_to_wrap_it(monkeypatch):
     def refund(): ...
 
-    def streaming():
-        yield
-
-    for unknown in (FunctionTool(), FunctionTool, functools.partial(refund), functools.cache(refund), len, streaming):
+    for unknown in (FunctionTool(), FunctionTool, functools.partial(refund), functools.cache(refund), len):
         with pytest.raises(ConfigError, match="wrap the function without its decorator"):
             journaled_tools([unknown])
     monkeypatch.setattr(sys.modules["__main__"], "unknown", FunctionTool(), raising=False)

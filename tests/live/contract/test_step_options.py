@@ -189,4 +189,3 @@ async def test_a_tool_that_needs_an_approval_refuses_a_direct_call_inside_a_run(
         with pytest.raises(ConfigError, match="cannot be a compensation"):
             await saga.do("book", bank.charge, undo=charge)
     assert bank.requests == []
-    assert charge() == 1

@@ -18,6 +18,7 @@ from typing import NamedTuple, Self, overload
 from agentbook.base import codec
 from agentbook.base.annotations import signature_of
 from agentbook.base.concurrency import discard_error
+from agentbook.base.deferred_code import refuse_yielding, unfinished_work
 from agentbook.base.errors import (
     ConfigError,
     HaltSignal,
@@ -181,6 +182,8 @@ class Saga:
         if call.effect is not None:
             call = call._replace(effect=call.effect._replace(in_saga=undo is not None))
         takes_value = undo is not None and _takes_value(undo, name)
+        if call.name not in self._sagas.named.facts.steps:  # a step that has started must reach its rollback
+            refuse_yielding(f"Step {name!r} was not started: its undo=", undo)
         self._sagas.check_step(call, inside=self._inside)
         self._code.steps[call.name] = call
         if undo is not None:
@@ -520,7 +523,9 @@ class Sagas:
             function = substituted(function, step, self.services.prefix, "undo")
             value = codec.decode(planned.value, step.returns)
             arguments = (value,) if takes_value else ()
-            await call_function(function, arguments, {})
+            unfinished = unfinished_work(await call_function(function, arguments, {}))
+            if unfinished is not None:
+                raise unfinished
             return False
 
         def halted(planned: CallToUndo) -> Halted:
