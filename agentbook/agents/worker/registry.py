@@ -97,7 +97,7 @@ def _handler_of(agent: BaseAgent, run_turn: AgentTurn) -> HandlerFunction:
     return lambda turn: run_turn(turn, agent, sub_agents_of(turn, agent))
 
 
-async def _handler_turn(handler: Handler, turn: Turn) -> None:
+async def _handler_turn(handler: Handler[TaskContext], turn: Turn) -> None:
     declare_own(handler.function)
     await handler.function(TaskContext(turn))
 

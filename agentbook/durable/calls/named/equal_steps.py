@@ -14,40 +14,42 @@ skipping it might leave the door open, so the user decides.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
 
 from agentbook.base import codec
 from agentbook.base.errors import StepMismatch, ToolError
 from agentbook.base.halt_messages import DETAIL, handle_code, how_to_declare
 from agentbook.durable.calls.gate import Use
 from agentbook.durable.calls.named.step_functions import StepCall, shown_arguments
-from agentbook.durable.calls.named.step_tasks import StepOutcome
+from agentbook.durable.calls.named.step_tasks import InFlightStep, StepOutcome
 from agentbook.durable.calls.replay.replay_catch_up import may_have_effect
+from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Facts, NamedStep
 from agentbook.durable.journal.records import Observed, Resolution, StepValue
 from agentbook.durable.journal.unknown_outcomes import Halted, start_of
 
-if TYPE_CHECKING:
-    from agentbook.durable.calls.named.steps import Steps
 
+async def decide(
+    writer: Writer, in_flight: Mapping[str, InFlightStep], call: StepCall, name: str
+) -> Use | StepOutcome | None:
+    """Return the outcome that a call shares, or its halt. After None, start the call before any ``await``.
 
-async def decide(steps: Steps, call: StepCall) -> Use | StepOutcome | None:
-    """Return the outcome that a call shares, or its halt. After None, start the call before any ``await``."""
-    others = [name for name in call.equals if name != call.name]
+    Args:
+        name: the call's name for the user.
+    """
     while True:
-        running = next((steps.in_flight[name] for name in others if name in steps.in_flight), None)
+        others = [other for other in call.equals if other != call.name]
+        running = next((in_flight[other] for other in others if other in in_flight), None)
         if running is None:
             break
         await running.wait_ended()
-        others = [name for name in call.equals if name != call.name]
 
-    facts = steps.facts
-    started = [facts.steps[name] for name in others if name in facts.steps and facts.steps[name].marker]
+    facts = writer.fold.facts
+    started = [facts.steps[other] for other in others if other in facts.steps and facts.steps[other].marker]
     first = max(started, key=lambda step: start_of(step).seq, default=None)
     if first is None or (call.effect and first.effect_key):  # the key's ledger decides
         return None
-    name = start_of(first).name
-    answer = facts.answer_about_repeat(name)
+    answer = facts.answer_about_repeat(start_of(first).name)
     if answer is not None and answer.ruling == "repeated":
         return None
     if first.has_happened_unseen:
@@ -58,8 +60,8 @@ async def decide(steps: Steps, call: StepCall) -> Use | StepOutcome | None:
         return None
     if answer is not None and first.final_record is not None:
         return _shared(first.final_record)
-    await _note_refusal(steps, first)
-    return _in_doubt(first) if first.in_doubt else _refused(steps, call, first)
+    await _note_refusal(writer, first)
+    return _in_doubt(first) if first.in_doubt else _refused(writer, call, name, first)
 
 
 def _has_done_its_work(facts: Facts, step: NamedStep) -> bool:
@@ -78,12 +80,12 @@ def _shared(result: StepValue | Resolution | None) -> Use:
     return Use(codec.Encoded(result.value), source="equal", is_resolved=True)
 
 
-async def _note_refusal(steps: Steps, first: NamedStep) -> None:
+async def _note_refusal(writer: Writer, first: NamedStep) -> None:
     """Record what the user's answer will refer to. A doubtful error is pinned, because the call follows from it."""
     name = start_of(first).name
-    if not steps.writer.before_call:  # a dry run writes nothing
+    if not writer.before_call:  # a dry run writes nothing
         pinned = [first.error.seq] if first.error and first.in_doubt else []
-        await steps.writer.append(Observed(repeated=name, after=pinned))
+        await writer.append(Observed(repeated=name, after=pinned))
 
 
 def _in_doubt(first: NamedStep) -> StepOutcome:
@@ -92,10 +94,9 @@ def _in_doubt(first: NamedStep) -> StepOutcome:
     return StepOutcome(halted=Halted(first, why))
 
 
-def _refused(steps: Steps, call: StepCall, first: NamedStep) -> StepOutcome:
-    handle = handle_code(steps.writer.place.run)
+def _refused(writer: Writer, call: StepCall, name: str, first: NamedStep) -> StepOutcome:
+    handle = handle_code(writer.place.run)
     recorded = start_of(first).name
-    name = call.name_for_user(steps.services.prefix)
     attempted = name if call.is_adapter_call else call.asked
     repeat = f"repeat=[{name!r}]" if call.is_adapter_call else "repeat=True"
     once = "keep its result in a variable" if call.agent else "give it a key with once="
@@ -105,5 +106,5 @@ def _refused(steps: Steps, call: StepCall, first: NamedStep) -> StepOutcome:
         f"To execute it this time: {handle}.override('added', {attempted!r})",
         f"To give it the first result: {handle}.override('renamed', {recorded!r}, {attempted!r})",
     ]
-    arguments = shown_arguments(call, steps.writer.redactor)
+    arguments = shown_arguments(call, writer.redactor)
     return StepOutcome(refused=StepMismatch("\n".join(lines), recorded, attempted, equal=True, arguments=arguments))

@@ -10,15 +10,11 @@ Their outcomes have ``is_effect``, so that changed code must match them as it ma
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from agentbook.base.errors import Signal
 from agentbook.durable.calls.named.step_functions import StepCall
 from agentbook.durable.calls.replay.code_execution import execution_behind
 from agentbook.durable.calls.tool_call_types import tool_of
-
-if TYPE_CHECKING:
-    from agentbook.durable.journal.fenced_writer import Writer
+from agentbook.durable.journal.fenced_writer import Writer
 
 
 class KeyNotAdmitted(Signal):
