@@ -1,8 +1,15 @@
-"""Separates the reason in a model provider's error from the JSON that client libraries put into its message."""
+"""Reads a model provider's error: its reason, and whether and when the request may be sent again."""
 
 from __future__ import annotations
 
 import json
+import math
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import UTC
+from email.utils import parsedate_to_datetime
+from operator import attrgetter
 from typing import Any, NamedTuple, cast
 
 from agentbook.base.errors import ModelError
@@ -74,6 +81,64 @@ def is_outage(error: BaseException) -> bool:
 
 def is_transient_status(status: int) -> bool:
     return status in _TRANSIENT or status >= 500
+
+
+def is_turned_away(status: int, headers: Mapping[str, str]) -> bool:
+    """Return True if an HTTP status shows that the server has not acted on the request."""
+    if status in (503, 529):
+        return _delay_in(headers) is not None
+    if 400 <= status < 500:
+        return status not in (408, 409)
+    return status in (301, 307, 308, 501, 505)
+
+
+def offers_remote_tools(body: object) -> bool:
+    """Return True if the body of a request lets the provider call MCP servers while it answers."""
+    if not isinstance(body, Mapping):
+        return False
+    fields = cast("Mapping[str, Any]", body)
+    tools: Any = fields.get("tools")
+    for tool in cast("list[Any]", tools) if isinstance(tools, list | tuple) else ():
+        match tool:
+            case {"type": "mcp" | "mcp_server"}:
+                return True
+            case _:
+                pass
+    return bool(fields.get("mcp_servers"))
+
+
+def retry_after_of(error: BaseException) -> float | None:
+    """Return the seconds for which a server has asked the client to wait, or None.
+
+    Agent libraries wrap the error of their client, so the causes of `error` count too.
+    """
+    seen: list[BaseException] = []
+    link: BaseException | None = error
+    while link is not None and link not in seen:
+        if isinstance(link, (ModelError, loaded_class("pydantic_ai.exceptions", "ModelAPIError"))):
+            delay: float | None = cast("Any", link).retry_after
+            return delay if delay is not None and 0 <= delay < math.inf else None
+        for path in ("response.headers", "headers"):
+            with suppress(Exception):  # most errors have no headers, and a client's property may raise anything
+                return _delay_in(attrgetter(path)(link))
+        seen.append(link)
+        link = link.__cause__
+    return None
+
+
+def _delay_in(headers: Mapping[str, str]) -> float | None:
+    """Return the seconds in ``Retry-After``, which may be a date, or in OpenAI's and Anthropic's ``retry-after-ms``."""
+    values = {name.lower(): value for name, value in headers.items()}
+    for name, per_second in (("retry-after-ms", 1000), ("retry-after", 1)):
+        with suppress(KeyError, ValueError):
+            seconds = float(values[name]) / per_second
+            if 0 <= seconds < math.inf:
+                return seconds
+    with suppress(KeyError, ValueError, OverflowError):
+        date = parsedate_to_datetime(values["retry-after"])
+        now = time.time()  # noqa: TID251 - the date is that of another server, and not of the book
+        return max(date.replace(tzinfo=date.tzinfo or UTC).timestamp() - now, 0.0)
+    return None
 
 
 def _status_of(error: BaseException) -> int | None:

@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import IO, Any, cast
+from typing import IO, Any, Self, cast
 from urllib.parse import urlsplit
 from weakref import WeakKeyDictionary
 
@@ -22,13 +22,18 @@ from mcp import Client, MCPError, StdioServerParameters
 from mcp.client.oauth import OAuthError
 from mcp.client.stdio import stdio_client
 from mcp.client.streamable_http import streamable_http_client
+from mcp.shared.exceptions import ConnectionClosedError
+from mcp.shared.message import SessionMessage
 from mcp_types import (
     CONNECTION_CLOSED,
+    PARSE_ERROR,
     AudioContent,
     BlobResourceContents,
     CallToolResult,
     EmbeddedResource,
+    ErrorData,
     ImageContent,
+    JSONRPCError,
     ResourceLink,
     TextContent,
     TextResourceContents,
@@ -37,7 +42,7 @@ from pydantic_core import ValidationError, from_json
 
 from agentbook.base import system
 from agentbook.base.errors import NotStarted, ToolError
-from agentbook.durable.journal.error_outcomes import names_interruption
+from agentbook.base.provider_errors import is_turned_away
 from agentbook.models import File, Image
 from agentbook.models.plain_values import as_text, replace_attachments
 
@@ -45,6 +50,9 @@ _CONNECT_SECONDS = 30.0
 _LOGIN_SECONDS = 300.0  # an `auth` object may wait for the user to sign in
 _TIMEOUT = Timeout(30.0, read=None)  # only the tool's own timeout limits a call
 _STDERR_CHARS = 600
+
+_LOST_BY_PROXY = (502, 504, 520, 524, 599)
+"""The HTTP statuses with which a proxy reports that it has lost the server."""
 
 log = logging.getLogger(__name__)
 
@@ -99,18 +107,24 @@ class ServerGone(ConnectionError):
         self.asked = asked
 
 
+class NoAnswer(MCPError):
+    """A server has replied, but with neither a result nor a rejection. It may have acted on the request."""
+
+
 @dataclass(slots=True)
 class _Exchange:
     """What the HTTP client has observed of one request or handshake. The SDK's errors do not carry the status.
 
     Attributes:
         status: The status of the latest message, or 0 if there is none.
+        is_inconclusive: Whether the HTTP reply to that message is neither a JSON-RPC reply nor a rejection.
         in_session: Whether that message carried a session id.
         delivered: The number of messages that were sent and not turned away. None if nothing was observed.
         auth_error: The kind of error that the `auth` object raised, without its text, which may quote a secret.
     """
 
     status: int = 0
+    is_inconclusive: bool = False
     in_session: bool = False
     delivered: int | None = None
     auth_error: str = ""
@@ -142,6 +156,22 @@ def _is_message(request: Request) -> bool:
     return request.method == "POST" and "text/event-stream" in request.headers.get("accept", "")
 
 
+def _is_inconclusive(response: Response) -> bool:
+    if not response.is_success:
+        return not is_turned_away(response.status_code, response.headers)
+    media_type = response.headers.get("content-type", "").lower()
+    return response.status_code == 202 or not media_type.startswith(("application/json", "text/event-stream"))
+
+
+def _is_disconnection(error: MCPError) -> bool:
+    """Tell a closed connection from a server's own error, whose general code -32000 the SDK also uses for that."""
+    if isinstance(error, ConnectionClosedError):
+        return True
+    # The SDK gives no type to a broken event stream, or to the reply of its own server as that shuts down mid-call.
+    is_sdks_text = error.message == "Connection closed" or error.message.startswith("SSE stream failed: ")
+    return error.code == CONNECTION_CLOSED and is_sdks_text
+
+
 class _ObservingClient(AsyncClient):
     """An HTTP client that notes in the caller's `_Exchange` what became of each message."""
 
@@ -166,6 +196,7 @@ class _ObservingClient(AsyncClient):
         if _is_message(request):
             exchange = _exchange.get()
             exchange.status = 0
+            exchange.is_inconclusive = False
             exchange.in_session = "mcp-session-id" in request.headers
             exchange.delivered = (exchange.delivered or 0) + 1
 
@@ -173,6 +204,7 @@ class _ObservingClient(AsyncClient):
         if _is_message(response.request):
             exchange = _exchange.get()
             exchange.status = response.status_code
+            exchange.is_inconclusive = _is_inconclusive(response)
             if exchange.delivered and (exchange.has_expired or exchange.status in (307, 308, 401, 403)):
                 exchange.delivered -= 1
 
@@ -214,8 +246,51 @@ async def _stdio_transport(server: McpServer, stderr: IO[str]) -> AsyncGenerator
     async with AsyncExitStack() as stack:
         with system.shielded(server.command) as (command, *arguments):
             started = StdioServerParameters(command=command, args=arguments, env=dict(server.env), cwd=server.cwd)
-            streams = await stack.enter_async_context(stdio_client(started, errlog=stderr))  # pyright: ignore[reportArgumentType] - a text file
-        yield streams
+            read, write = await stack.enter_async_context(stdio_client(started, errlog=stderr))  # pyright: ignore[reportArgumentType] - a text file
+        yield _Replies(read), write
+
+
+class _Replies:
+    """The messages of a stdio server. The SDK drops a malformed reply, so its call would wait forever."""
+
+    def __init__(self, stream: Any) -> None:
+        self._stream = stream
+
+    async def receive(self) -> object:
+        return _as_reply(await self._stream.receive())
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> object:
+        return _as_reply(await anext(self._stream))
+
+    async def aclose(self) -> None:
+        await self._stream.aclose()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+
+def _as_reply(item: object) -> object:
+    """Turn the SDK's error about a line into an error for the request that the line answers, if it names one."""
+    if not isinstance(item, ValidationError):
+        return item
+    for fault in item.errors():
+        line: Any = fault["input"] if fault["type"] == "missing" and len(fault["loc"]) == 2 else None
+        if fault["type"] == "json_invalid":
+            with suppress(ValueError):
+                line = from_json(fault["input"], allow_partial=True)
+        match line:
+            case {"jsonrpc": _, "id": int() | str() as id_} if "method" not in line:
+                error = ErrorData(code=PARSE_ERROR, message="The reply is not a valid JSON-RPC response.")
+                return SessionMessage(JSONRPCError(jsonrpc="2.0", id=id_, error=error))
+            case _:
+                pass
+    return item
 
 
 class _Session:
@@ -270,7 +345,7 @@ class _Session:
     async def _probe(self) -> None:
         """Probe an idle connection, so that an at-most-once request is not sent to a server that is already dead."""
         try:
-            with suppress(MCPError):  # an error is an answer too
+            with suppress(MCPError, ValidationError):  # an error is an answer too
                 await self._send(lambda client: client.list_tools(cache_mode="refresh"), lost_on_400=True)
         except ServerGone as gone:
             gone.asked = False
@@ -294,11 +369,14 @@ class _Session:
                 raise NotStarted(refusal) from None
             is_forgotten = exchange.has_expired or (lost_on_400 and exchange.in_session and exchange.status == 400)
             is_diverted = 300 <= exchange.status < 400  # the SDK's message would quote the URL
-            is_lost_by_proxy = names_interruption(f"HTTP {exchange.status}")
-            if is_forgotten or is_diverted or is_lost_by_proxy or exchange.status in (401, 403):
+            if is_forgotten or is_diverted or exchange.status in (401, 403, *_LOST_BY_PROXY):
                 fault = f"did not complete the request (HTTP {exchange.status})"
-            elif error.code == CONNECTION_CLOSED:
+            elif _is_disconnection(error):
                 fault = "disconnected during the request"
+            elif exchange.is_inconclusive or (error.code == PARSE_ERROR and exchange.status < 400):
+                # The SDK has made this error itself. A server that cannot parse a request does not know its id.
+                status = f" (HTTP {exchange.status})" if exchange.status >= 400 else ""
+                raise NoAnswer(error.code, error.message + status, error.data) from None
             else:
                 raise
             self.is_retired = True
@@ -327,7 +405,7 @@ class Link:
         Raises:
             ServerGone: The server is unreachable, or the session was lost during the request.
             NotStarted: The server refused the credentials, or the `auth` object could not provide any.
-            MCPError: The server rejected the request.
+            MCPError: The server rejected the request, unless this is a `NoAnswer`.
         """
         session = self._current()
         try:
