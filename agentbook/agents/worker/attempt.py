@@ -32,7 +32,7 @@ from agentbook.base.errors import (
 )
 from agentbook.base.halt_messages import DETAIL, EXPIRED_DEADLINE, WithoutMessages, how_to_declare, how_to_drop_messages
 from agentbook.base.optional_libraries import loaded_class
-from agentbook.base.provider_errors import is_outage, is_permanent, is_refusal
+from agentbook.base.provider_errors import is_outage, is_permanent, is_refusal, retry_after_of
 from agentbook.durable.calls.approval_decision import DroppedCall
 from agentbook.durable.calls.holds import halt_for_other_run
 from agentbook.durable.calls.replay.code_tasks import is_cancelled
@@ -131,7 +131,7 @@ async def _end(turn: Turn, error: BaseException) -> None:
             raise await _halt_at(turn, error, escape.unknown)
     if not (advice or _halts_run(turn, error)):
         retriable = _is_retriable(error)
-        pause = error.retry_after if retriable and isinstance(error, ModelError) else None
+        pause = _requested_pause(error) if retriable else None
         await turn.fail(error, retriable=retriable, retry_after=pause)
         return
     log.info("Run %s is halted because its code raised an exception", turn.run, exc_info=error)
@@ -248,6 +248,12 @@ def _is_retriable(error: BaseException) -> bool:
     if all(map(is_permanent, errors_in(error))):  # a group may have the errors of a model and of its fallbacks
         return False
     return isinstance(error, ModelError | NotStarted) or not isinstance(error, AgentbookError)
+
+
+def _requested_pause(error: BaseException) -> float | None:
+    """Return the longest Retry-After in an error. A group may have one of a model and of each of its fallbacks."""
+    pauses = map(retry_after_of, errors_in(error))
+    return max((pause for pause in pauses if pause is not None), default=None)
 
 
 def _is_declared(error: BaseException) -> bool:

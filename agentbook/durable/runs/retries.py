@@ -17,7 +17,7 @@ class RetryPolicy:
     """How many times a failed turn is attempted, and the delay between attempts.
 
     A new attempt calls models and safe tools again. It never repeats an unsafe call that an earlier attempt started. A
-    permanent failure, such as a provider's status 400, is not retried. A failure's ``retry_after`` overrides the
+    permanent failure, such as a provider's status 400, is not retried. A server's ``Retry-After`` overrides the
     backoff.
 
     If an agent's last attempt fails, its run halts, as it does without a policy. A workflow or a handler fails instead,
@@ -27,7 +27,7 @@ class RetryPolicy:
         max_attempts: attempts per turn, including the first.
         backoff: how the delay grows: ``fixed``, ``linear`` or ``exponential`` (doubling).
         delay: seconds before the second attempt.
-        max_delay: upper limit on the delay in seconds. It also caps ``retry_after``.
+        max_delay: upper limit on the delay in seconds. It also caps ``Retry-After``.
         jitter: the largest fraction (0 to 1) by which a delay is randomly shortened, so that runs that failed together
             do not retry together.
 
