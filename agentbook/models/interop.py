@@ -6,9 +6,9 @@ Importing this module needs the ``models`` extra.
 from agentbook.base.prices import usage_of
 from agentbook.models.context_window import MAX_RESULT_CHARACTERS, truncated
 from agentbook.models.messages import arguments_of
-from agentbook.models.metering import Meter
+from agentbook.models.metering import Meter, http_clients
 from agentbook.models.plain_values import readable
-from agentbook.models.provider import parts_of_model
+from agentbook.models.provider import has_remote_tools, parts_of_model
 from agentbook.models.provider_client import keyless_model, on_this_loop, secrets_of
 from agentbook.models.provider_messages import (
     CallSeparator,
@@ -33,6 +33,8 @@ __all__ = [
     "check_stream_ended",
     "content_of",
     "failure_of",
+    "has_remote_tools",
+    "http_clients",
     "keyless_model",
     "on_this_loop",
     "parts_of_model",

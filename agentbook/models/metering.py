@@ -33,7 +33,7 @@ class Meter:
     def __init__(self, model: Model) -> None:
         self._model_name = model.model_name
         self._replies: list[tuple[Any, bytearray]] = []
-        for http in _http_clients(model):
+        for http in http_clients(model):
             if _keep_copy not in http.event_hooks["response"]:
                 http.event_hooks["response"].append(_keep_copy)
 
@@ -99,9 +99,10 @@ def inner_client(client: Any) -> Any:
     return client._api_client
 
 
-def _http_clients(model: Model) -> Iterator[Any]:
+def http_clients(model: Model) -> Iterator[Any]:
+    """Yield the HTTP clients of a model and of its fallbacks."""
     for fallback in getattr(model, "models", ()):
-        yield from _http_clients(fallback)
+        yield from http_clients(fallback)
     client = inner_client(getattr(model.provider, "client", None))
     for value in getattr(client, "__dict__", {}).values():
         if hasattr(value, "event_hooks") and hasattr(value, "aclose"):

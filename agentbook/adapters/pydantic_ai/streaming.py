@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -24,6 +24,7 @@ from pydantic_ai.settings import ModelSettings
 
 from agentbook import ModelError
 from agentbook.adapters.api import AgentSession, Scope, stream_proxy
+from agentbook.adapters.pydantic_ai.unsafe_requests import UnsafeRequest
 from agentbook.models.interop import (
     CallSeparator,
     Meter,
@@ -108,9 +109,12 @@ class Tapped(WrapperModel):
 
             yield stream_proxy(stream, events(), get=lambda: calls.separated(stream.get()))
 
-    def _connected(self) -> AbstractAsyncContextManager[Model]:
-        """Return the model for use on this loop. The book's loop cannot use connections that a notebook has opened."""
-        return on_this_loop(self.wrapped) if self._session.on_book_loop else nullcontext(self.wrapped)
+    @asynccontextmanager
+    async def _connected(self) -> AsyncGenerator[Model]:
+        """Yield the model for use on this loop. The book's loop cannot use connections that a notebook has opened."""
+        unsafe = UnsafeRequest.innermost()
+        async with on_this_loop(self.wrapped) if self._session.on_book_loop else nullcontext(self.wrapped) as model:
+            yield model if unsafe is None else unsafe.guard(model)
 
     async def _events(
         self, stream: StreamedResponse, calls: CallSeparator, meter: Meter, relay: _Relay | None
