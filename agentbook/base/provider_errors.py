@@ -84,8 +84,11 @@ def is_transient_status(status: int) -> bool:
 
 
 def is_turned_away(status: int, headers: Mapping[str, str]) -> bool:
-    """Return True if an HTTP status shows that the server has not acted on the request."""
-    if status in (503, 529):
+    """Return True if an HTTP status shows that the server has not acted on the request.
+
+    After 408 it may have read a part of it, and 409 may be the conflict with an earlier copy of the same request.
+    """
+    if status in (503, 529):  # a router also answers 503 when it gives up on a slow request, but names no time
         return _delay_in(headers) is not None
     if 400 <= status < 500:
         return status not in (408, 409)
