@@ -1,7 +1,8 @@
 """Which recorded steps a block must match before an unsafe call starts (see `replay_catch_up.py`).
 
 A block is only part of a program. Its new step waits only for recorded steps with the same name, or the same function
-and arguments, and for those that started while the block was waiting for a call that it has now made again.
+and arguments, for those that started while the block was waiting for a call that it has now made again, and for the
+block's own steps if it was edited (`own_steps.py`).
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 
+from agentbook.blocks.own_steps import OwnSteps
 from agentbook.durable.calls.replay.replay_catch_up import StepLike, UnmatchedCalls
 from agentbook.durable.calls.step_identity import identity
 from agentbook.durable.journal.fold import Facts, Fold, NamedStep
@@ -19,10 +21,15 @@ _ANY_AGENT = object()
 
 
 class UnmatchedInBlock(UnmatchedCalls):
-    """The started unsafe steps that one block has not matched."""
+    """The started unsafe steps that one block has not matched.
+
+    Attributes:
+        own: set for a `book.run` block. `book.once` and `journaled` have no steps that the user writes in a block.
+    """
 
     def __init__(self, facts: Facts, steps: Mapping[str, NamedStep], turn: int) -> None:
         super().__init__(facts, steps, turn)
+        self.own: OwnSteps | None = None
         self._unknown = [name for name in self._started if steps[name].outcome_unknown]
         self._matched: set[str | None] = set()
         self._index: _BlockIndex | None = None
@@ -63,6 +70,8 @@ class UnmatchedInBlock(UnmatchedCalls):
         if self._index is None or self._index.overrides != len(facts.rulings):
             self._index = _BlockIndex(facts, self._started.values())
         names = self._index.alike(call, first) | self._index.started_beside(self._matched)
+        if self.own is not None:
+            names.update(self.own.dropped(facts, call, self._started))
         failed_at = self._index.first_error(call.asked)
         if failed_at is not None:
             # Any later call may have been the fallback for the failed step, even in another block.

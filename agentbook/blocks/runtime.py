@@ -10,6 +10,7 @@ from typing import cast, override
 from agentbook.base.errors import HaltSignal, LimitReached, Paused, ResumeHalt, RunHalted, StepMismatch
 from agentbook.base.ids import outside_key, subject_of
 from agentbook.blocks.catch_up import UnmatchedInBlock
+from agentbook.blocks.own_steps import Block, OwnSteps, SeenStep
 from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.holds import Hold
 from agentbook.durable.calls.named.agent_calls import halt_in
@@ -156,6 +157,14 @@ class _BlockSagas(Sagas):
 
 class _BlockMatcher(StepMatcher):
     @override
+    def match(self, call: StepCall, task: CodeTask) -> StepCall:
+        call = super().match(call, task)
+        own = cast("UnmatchedInBlock", execution_of(task).unmatched).own
+        if own is None or call.role not in (None, "tool"):
+            return call
+        return call.with_metadata(block=own.note(self._named.facts, call))
+
+    @override
     def _intent_fields(self, call: StepCall, name: str, function: str, execution: CodeExecution) -> dict[str, object]:
         """Add the fields by which `UnmatchedInBlock` relates a later block's calls to this step."""
         fields = super()._intent_fields(call, name, function, execution)
@@ -189,6 +198,7 @@ class BlockRuntime(WorkflowRuntime):
         # A block's loop variables are globals, and the user watches its output.
         super().__init__(journal, replace(services, with_globals=True, shows_output=True))
         self._blocks: list[CodeExecution] = []
+        self._seen: dict[str, SeenStep] = {}
 
     @override
     def _join_turn(self) -> None:
@@ -221,7 +231,7 @@ class BlockRuntime(WorkflowRuntime):
         self._changes.check_step(name, call.made_by, step.value, why)
         return call
 
-    def new_try(self) -> CodeExecution:
+    def new_try(self, code: Block | None = None) -> CodeExecution:
         """Start a new execution for a block, under the same claim. Failed steps are tried again.
 
         The exception is a step that a block which is still running has called: that block may be about to fall back.
@@ -244,6 +254,8 @@ class BlockRuntime(WorkflowRuntime):
         else:
             since = writer.fold.upto
         execution = CodeExecution(writer, self.services, self.unmatched_class, since=since)
+        if code is not None:
+            cast("UnmatchedInBlock", execution.unmatched).own = OwnSteps(code, self._seen)
         running.append(execution)
         execution.run = self
         return execution

@@ -74,7 +74,7 @@ def _read(notebook: Path, _version: object) -> tuple[SavedCell, ...]:
 def _saved_cell(cell: dict[str, Any]) -> SavedCell:
     source = "".join(cell["source"]) if cell["cell_type"] == "code" else ""
     cell_id = str(cell["id"]) if cell.get("id") else None
-    return SavedCell(cell_id, _normalized(source), cell.get("execution_count") is not None)
+    return SavedCell(cell_id, normalized(source), cell.get("execution_count") is not None)
 
 
 def lines_of_text_file(notebook: Path) -> frozenset[str]:
@@ -92,7 +92,7 @@ def bare_lines(text: str) -> frozenset[str]:
     return frozenset(line.lstrip("# \t").rstrip() for line in text.splitlines()) - {""}
 
 
-def _normalized(source: str) -> str:
+def normalized(source: str) -> str:
     return source.replace("\r\n", "\n").strip()
 
 
@@ -140,7 +140,7 @@ class Editor:
                 self._session = session
                 self._sources.clear()
                 self._matches.clear()
-            self._sources[uri] = _normalized(request["content"].get("code", ""))
+            self._sources[uri] = normalized(request["content"].get("code", ""))
         return uri
 
     def is_new(self, request: dict[str, Any]) -> bool:

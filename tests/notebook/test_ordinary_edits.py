@@ -170,8 +170,11 @@ def test_the_failed_items_of_a_batch_name_retry_and_run_after_it(notebook, name,
     assert notebook["effects"] == [*sent, *failing]
 
 
-def test_a_step_can_be_added_in_front(notebook):
+def test_a_step_that_is_added_in_front_halts_until_it_is_declared_added(notebook):
     notebook.block(MAIL)
+    assert "override('added', 'pay')" in notebook.block(PAY, MAIL)
+    notebook.operate("override('added', 'pay')")
+    assert notebook.block(PAY, MAIL) == ""
     assert notebook.block(PAY, MAIL) == ""
     assert notebook["effects"] == ["mail", "pay"]
 

@@ -23,6 +23,7 @@ from agentbook.blocks.claims import (
     leave,
     open_ended_run,
 )
+from agentbook.blocks.own_steps import Block
 from agentbook.blocks.runtime import BlockRuntime
 from agentbook.book.initial_state import InitialState
 from agentbook.book.proofs.seals import seal_ended
@@ -86,12 +87,19 @@ class BlockRuns:
             return await self._entered(run, title, takeover, origin, agent, initial)
 
     async def begin_block(
-        self, run: str, origin: Origin | None, *, takeover: bool, agent: str | None, initial: InitialState | None
+        self,
+        run: str,
+        origin: Origin | None,
+        code: Block | None,
+        *,
+        takeover: bool,
+        agent: str | None,
+        initial: InitialState | None,
     ) -> tuple[HeldRun | EndedRun, CodeExecution]:
         """Enter a run at the start of a `book.run` block. The block will retry steps that failed earlier."""
         claim = await self.enter(run, takeover=takeover, origin=origin, agent=agent, initial=initial)
         self.refused.pop(run, None)
-        block = claim.runtime.new_try()
+        block = claim.runtime.new_try(code)
         if isinstance(claim, HeldRun):
             claim.note_block(block)
         return claim, block

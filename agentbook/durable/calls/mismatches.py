@@ -147,7 +147,11 @@ def _how_to_confirm(run: str, recorded: str, attempted: str, step: NamedStep | N
     if has_same_name:
         causes = f"{SET_ORDER} Reads, random values and the time belong in replay='safe' steps."
     renamed = f"{handle_code(run)}.override('renamed', {recorded!r}, {attempted!r})"
-    return [causes, f"If it is the same, skip it: {renamed}. If not: .override('added', {attempted!r})"]
+    choices = f"If it is the same, skip it: {renamed}. If not: .override('added', {attempted!r})"
+    if not has_same_name and step.first_record.block is not None:
+        removed = f"If you have deleted the recorded step, call .override('removed', {recorded!r}). Its effect remains."
+        return [choices, removed]
+    return [causes, choices]
 
 
 def _how_to_remove(run: str, recorded: str) -> list[str]:

@@ -1,0 +1,134 @@
+"""The recorded steps that an edit may have dropped from a block (how-to/workflows.md, Limits of a block).
+
+    async with book.run("invoice-42") as run:
+        await run.step("pay", pay, 42)  # edited to: run.step("pay invoice", pay_invoice, "INV-42")
+
+Nothing relates these two calls but their block. So an edited block must catch up with its own steps before a new unsafe
+step starts, as a workflow must. Items are the exception: a statement that calls one function for each customer has not
+dropped the customers of an earlier execution.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextvars import ContextVar
+from types import CodeType
+from typing import NamedTuple, Protocol
+
+from agentbook.durable.calls.replay.replay_catch_up import StepLike
+from agentbook.durable.calls.step_identity import identity
+from agentbook.durable.journal.fold import Facts, NamedStep
+from agentbook.durable.journal.records import BlockRelation, BlockSite
+
+calling_line: ContextVar[tuple[CodeType | None, int]] = ContextVar("calling_line", default=(None, 0))
+"""The code and the line at which a block has made the current call."""
+
+
+class Block(Protocol):
+    """The code of an executing block. `cell_identity/block_matching.py` observes it."""
+
+    def site(self, code: CodeType | None, line: int, function: str) -> BlockSite: ...
+    def relation(self, earlier: BlockSite, now: BlockSite, seen: object) -> BlockRelation: ...
+
+
+class SeenStep(NamedTuple):
+    """The latest call of a step. A replay writes nothing, so the journal has only the first. Then `block` is None."""
+
+    site: BlockSite
+    block: Block | None
+
+
+class OwnSteps:
+    """Relates the calls of one execution of a block to the steps that earlier blocks have recorded."""
+
+    def __init__(self, block: Block, seen: dict[str, SeenStep]) -> None:
+        """`seen` is shared by all blocks of a claim, and has their steps by name."""
+        self._block = block
+        self._seen = seen
+        self._sites: dict[str, BlockSite] = {}
+        self._calls: set[tuple[str, str]] = set()
+        self._keys: set[str] = set()
+        self._shared_with: set[str] = set()  # the cells whose steps this block has called again
+        self._relations: dict[tuple[SeenStep, str], BlockRelation] = {}
+
+    def note(self, facts: Facts, call: StepLike) -> BlockSite:
+        """Note a call that has been matched, and return its site."""
+        code, line = (None, 0) if call.attached else calling_line.get()
+        site = self._block.site(code, line, identity(call.function))
+        step = facts.steps.get(call.name)
+        earlier = self._latest(step) if step else None
+        if earlier is not None:
+            self._shared_with.add(earlier.site.caller)
+        if call.effect is not None:
+            self._keys.add(call.effect.key)
+        self._calls.add(_call_at(site))
+        self._sites[call.name] = site
+        self._seen[call.name] = SeenStep(site, self._block)
+        return site
+
+    def dropped(self, facts: Facts, call: StepLike, unmatched: Iterable[str]) -> list[str]:
+        """Return the `unmatched` steps of this block that a new call may replace."""
+        site = self._sites.get(call.name)
+        if site is None:
+            return []
+        steps = (facts.steps[name] for name in unmatched)
+        dropped = [step.first_record.name for step in steps if self._may_replace(call, site, step)]
+        if dropped and any(self._precedents(facts, call, site)):
+            return []
+        return dropped
+
+    def _may_replace(self, call: StepLike, site: BlockSite, step: NamedStep) -> bool:
+        earlier = self._latest(step)
+        if earlier is None:
+            return False  # version 0.3.0 has recorded it
+        if _call_at(earlier.site) in self._calls:
+            return False  # the same call for another item
+        if step.effect_key is not None and step.effect_key.key in self._keys:
+            return False  # the block has received its result under another name
+        if call.attached and not earlier.site.statement:
+            return False  # a model chooses its tools anew
+
+        has_equal_arguments = step.args == call.digest
+        match self._relation(earlier, site):
+            case "edited" | "lost":
+                return True
+            case "unknown":
+                return has_equal_arguments or earlier.site.caller in self._shared_with
+            case "same":
+                # The statement takes its name and its function from variables, which may have been edited.
+                return has_equal_arguments and earlier.site.statement == site.statement
+            case "other":
+                # Another cell may have called this cell's step again, for its result.
+                first = step.first_record.block
+                if first is None or first.cell != site.cell or earlier.site.cell == site.cell:
+                    return False
+                return self._relation(SeenStep(first, None), site) == "edited"
+
+    def _precedents(self, facts: Facts, call: StepLike, site: BlockSite) -> Iterator[NamedStep]:
+        """Yield the steps which show that a call replaces nothing."""
+        key = call.effect.key if call.effect else None
+        for step in facts.steps.values():
+            if step.effect_key is not None and step.effect_key.key == key:
+                yield step  # the key prevents a second effect
+            first = step.first_record.block
+            if first is None or not site.statement or _call_at(first) != _call_at(site):
+                continue
+            is_same_block = first.text == site.text or self._relation(SeenStep(first, None), site) != "other"
+            if is_same_block:
+                yield step  # it has made this call before, for another item
+
+    def _latest(self, step: NamedStep) -> SeenStep | None:
+        record = step.first_record
+        if record.block is None:
+            return None
+        return self._seen.get(record.name) or SeenStep(record.block, None)
+
+    def _relation(self, earlier: SeenStep, site: BlockSite) -> BlockRelation:
+        key = earlier, site.version
+        if key not in self._relations:
+            self._relations[key] = self._block.relation(earlier.site, site, earlier.block)
+        return self._relations[key]
+
+
+def _call_at(site: BlockSite) -> tuple[str, str]:
+    return site.statement, site.function

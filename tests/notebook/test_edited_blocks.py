@@ -1,0 +1,140 @@
+"""A cell's block is edited, or another cell is added: the kernel tells the two apart, with and without cell ids."""
+
+import json
+
+import pytest
+from support.kernels import Kernel
+
+from agentbook.base.settings import Settings
+from agentbook.jetstream.server import embedded
+
+SETUP = """
+import agentbook
+book = agentbook.open()
+def pay(what): return what
+def bill(what): return what
+def ship(what): return what
+"""
+
+PAY = "await run.step('pay', pay, 1)"
+BILL = "await run.step('bill', bill, 2)"
+SHIP = "await run.step('ship', ship, 1)"
+LOOK = "await run.step('look', str, 1, replay='safe')"
+
+
+class Notebook:
+    def __init__(self, folder):
+        self.path = folder / "orders.ipynb"
+        self.kernel = Kernel(folder, JPY_SESSION_NAME=str(self.path))
+
+    def start(self):
+        assert self.kernel.start().execute(SETUP).errors == []
+
+    def restart(self):
+        self.kernel.execute("book.close()")
+        self.kernel.stop()
+        self.start()
+
+    def save(self, *cells):
+        """Save cells, each of which is a source and an id."""
+        saved = [{"cell_type": "code", "source": source, "id": id_} for source, id_ in cells]
+        self.path.write_text(json.dumps({"cells": saved}))
+
+    def halts(self, source, id_=None, **metadata):
+        errors = self.kernel.execute(source, **metadata, **({"cellId": id_} if id_ else {})).errors
+        assert all("StepMismatch" in error for error in errors), errors
+        return bool(errors)
+
+
+@pytest.fixture(scope="module")
+def started(tmp_path_factory):
+    notebook = Notebook(tmp_path_factory.mktemp("blocks"))
+    try:
+        notebook.start()
+        yield notebook
+    finally:
+        notebook.kernel.stop()
+        embedded.down(Settings(dir=notebook.kernel.folder / "store"), force=True)
+
+
+@pytest.fixture
+def notebook(started):
+    started.path.unlink(missing_ok=True)
+    return started
+
+
+def block(run, *lines):
+    return f"async with book.run({run!r}) as run: {'; '.join(lines)}"
+
+
+@pytest.mark.rule("changed-code-halts")
+def test_a_cell_with_an_id_halts_for_its_own_steps_only(notebook):
+    assert not notebook.halts(block("ids", PAY), "first-cell")
+    assert not notebook.halts(block("ids", SHIP), "second-cell")
+    assert notebook.halts(block("ids", BILL), "first-cell")
+    assert notebook.halts(block("ids", BILL), "third-cell", deletedCells=["first-cell"])
+
+
+def test_a_cell_keeps_a_step_that_another_cell_has_called_again(notebook):
+    assert not notebook.halts(block("copy", PAY), "first-cell")
+    assert not notebook.halts(block("copy", PAY, SHIP), "second-cell")
+    assert notebook.halts(block("copy", BILL), "first-cell")
+
+
+@pytest.mark.parametrize("edited", ["block", "callee"])
+def test_an_edited_function_halts(notebook, edited):
+    def define(step):
+        body = block(edited, step) if edited == "block" else step
+        assert not notebook.halts(f"async def checkout(run=None):\n    {body}", "definition")
+
+    call = "await checkout()" if edited == "block" else block(edited, "await checkout(run)")
+    define(PAY)
+    assert not notebook.halts(call, "first-cell")
+    define(BILL)
+    assert notebook.halts(call, "second-cell" if edited == "block" else "first-cell")
+
+
+def test_cells_may_share_a_helper(notebook):
+    assert not notebook.halts("async def do(name, fn):\n    " + block("helper", "await run.step(name, fn, 1)"))
+    assert not notebook.halts("await do('pay', pay)", "first-cell")
+    assert not notebook.halts("await do('ship', ship)", "second-cell")
+
+
+def test_the_saved_file_tells_cells_without_ids_apart(notebook):
+    first, second, edited = (block("saved", step) for step in (PAY, SHIP, BILL))
+    notebook.save((first, None), (second, None))
+    assert not notebook.halts(first)
+    assert not notebook.halts(second)
+    notebook.save((edited, None), (second, None))
+    assert notebook.halts(edited)
+
+
+def test_an_unsaved_cell_without_an_id_halts_for_equal_arguments_or_a_shared_step(notebook):
+    assert not notebook.halts(block("unsaved", LOOK, PAY))
+    assert notebook.halts(block("unsaved", "await run.step('bill', bill, 1)"))
+    assert notebook.halts(block("unsaved", LOOK, BILL))
+    assert not notebook.halts(block("unsaved", BILL))
+
+
+def test_a_program_that_executes_a_notebook_edits_no_cell(notebook):
+    assert not notebook.halts(block("unattended", PAY), allow_stdin=False)
+    assert not notebook.halts(block("unattended", SHIP), allow_stdin=False)
+
+
+@pytest.mark.rule("changed-code-halts")
+def test_an_edit_is_told_from_another_cell_after_a_restart(notebook):
+    ids = {"kept": ("first-cell", "first-cell"), "none": (None, None), "rewritten": ("old-cell-id", "0")}
+    for run, (before, _) in ids.items():
+        assert not notebook.halts(block(run, PAY), before)
+    notebook.restart()
+
+    for run, (_, after) in ids.items():
+        other = after and "second-cell"
+        notebook.path.unlink(missing_ok=True)
+        assert notebook.halts(block(run, BILL), after), run
+        notebook.save((block(run, PAY), after))
+        assert notebook.halts(block(run, BILL), after), f"{run}, not saved"
+        notebook.save((block(run, BILL), after))
+        assert notebook.halts(block(run, BILL), after), f"{run}, saved"
+        notebook.save((block(run, PAY), after), (block(run, SHIP), other))
+        assert not notebook.halts(block(run, SHIP), other), run
