@@ -283,6 +283,17 @@ def credentials_in_urls(text: str) -> dict[str, str]:
     return certain.secrets | with_context
 
 
+def without_url_credentials(text: str) -> str:
+    """Replace the credentials of the URLs in a log message or a span with placeholders, in one pass over the text."""
+
+    def replace(part: str, in_url: str) -> str:
+        names = list(credentials_in_urls(in_url).values())
+        return f"«redacted: {names[0]}»" if names else part
+
+    text = _QUOTED_LOGIN.sub(lambda login: replace(login[0], f"://{login[0]}@"), text)
+    return _QUOTED_PARAMETER.sub(lambda parameter: replace(parameter[0], f"?{parameter[0]}"), text)
+
+
 def server_address(url: str) -> str:
     """Return the part of a base URL that identifies a server and may be stored: no user, password or query.
 

@@ -8,8 +8,9 @@ import os
 import re
 import time
 import uuid
-from collections.abc import Iterable, Mapping
-from typing import cast
+from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple, cast
+from urllib.parse import quote, unquote
 
 from agentbook.base.errors import ConfigError, FormatVersion
 
@@ -19,6 +20,8 @@ _TYPE = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 _ROW_RESTART = re.compile(r"\A([\w-]+-[0-9a-f]{20})--again(\d+)(?=[.~]|--try|\Z)")
 _LATER_TRY = re.compile(r"(.+)--try([2-9]|[1-9]\d{1,8})")
 _VERSION = re.compile(r"[A-Za-z0-9.+!]{1,64}")
+_ESCAPED_STEP = re.compile(r"(?P<journal>[^.]+\.[^.]+\.)(?P<name>%40.*)")
+_MOST_RESTARTS = 100
 
 FORMAT_VERSION = 10
 """The storage format version of books, messages, backups and exported runs."""
@@ -145,6 +148,17 @@ def first_run_of_row(run_or_key: str) -> str:
     return _ROW_RESTART.sub(r"\1", run_or_key)
 
 
+def earlier_runs_of_row(run: str) -> Iterator[str]:
+    """Yield the ids that a restarted row has had in the same try, newest first."""
+    restart = _ROW_RESTART.match(run)
+    if restart is None:
+        return
+    # The user may have chosen this id, and with it any number.
+    for number in range(min(int(restart[2]), _MOST_RESTARTS) - 1, 0, -1):
+        yield try_id(f"{restart[1]}--again{number}", try_number(run))
+    yield first_run_of_row(run)
+
+
 def first_try(run: str) -> str:
     """Return the id of a cell's first try, given that of any of its tries."""
     later = _LATER_TRY.fullmatch(run)
@@ -215,13 +229,45 @@ def is_own_reply(step: str) -> bool:
     return not step or re.fullmatch(r"([^/.]+/)?model-[^/.]+", step) is not None
 
 
-def outside_key(book: str, key: str) -> str:
-    """Return the idempotency key for external services. It includes the book id, since two books may share a run id.
+class KeyPrefix(NamedTuple):
+    """What a journal's first claim has fixed about its idempotency keys.
 
-    `book` is the id in the journal's first record. If it is empty, `key` is returned unchanged.
-    A restarted row keeps the keys of its first run, because its safe calls may be safe only with those.
+    Attributes:
+        book: the id that starts each key, since two books may share a run id.
+        escapes: True if a key that does not fit into an HTTP header is escaped. Version 0.3.0 escaped none.
     """
-    return f"{book}.{first_run_of_row(key)}" if book else key
+
+    book: str = ""
+    escapes: bool = False
+
+    def __str__(self) -> str:
+        return self.book
+
+
+NO_PREFIX = KeyPrefix()
+
+
+def outside_key(prefix: KeyPrefix, key: str) -> str:
+    """Return the idempotency key for external services. With `NO_PREFIX`, return `key` unchanged.
+
+    A restarted row keeps the keys of its first run, because its safe calls may be safe only with those.
+
+    Example:
+        >>> outside_key(KeyPrefix("8b3540ca6c07aa53", escapes=True), "may.main.@charge·2")
+        '8b3540ca6c07aa53.may.main.%40charge%C2%B72'
+    """
+    if not prefix.book:
+        return key
+    outside = f"{prefix.book}.{first_run_of_row(key)}"
+    if prefix.escapes and not fits_header(outside):
+        # This escapes the "@" too, so the key differs from that of a step which is really named "charge%C2%B72".
+        return quote(outside, errors="surrogatepass")
+    return outside
+
+
+def fits_header(key: str) -> bool:
+    """Return True if a key is printable ASCII without a space at its end, which HTTP would refuse or strip."""
+    return key.isascii() and key.isprintable() and not key.endswith(" ")
 
 
 def subject_of(typed: str, run: str) -> str:
@@ -230,7 +276,11 @@ def subject_of(typed: str, run: str) -> str:
         raise ConfigError(f"Expected a string, such as the position '2.1' or item.subject, not {typed!r:.80}.")
     root = root_of(run)
     outside = rf"\A(approve:|){BOOK_PREFIX}{re.escape(first_run_of_row(root))}(?=[.~])"
-    return re.sub(outside, lambda found: found[1] + root, typed)
+    subject = re.sub(outside, lambda found: found[1] + root, typed)
+    escaped = _ESCAPED_STEP.fullmatch(subject)
+    if escaped is None or subject == typed:
+        return subject
+    return escaped["journal"] + unquote(escaped["name"])
 
 
 def plain_id(message: str) -> str:

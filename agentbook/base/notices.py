@@ -48,7 +48,7 @@ class AgentbookWarning(UserWarning):
     """A call succeeded, but part of it had no effect or was not stored. The message explains how to fix it."""
 
     def __init__(self, text: object = "") -> None:
-        super().__init__(one_message(redacted(str(text))))
+        super().__init__(one_message(_redacted_report(str(text))))
 
 
 def printable(text: str) -> str:
@@ -85,6 +85,13 @@ def redacted(text: str) -> str:
     return redacted_by_books(text if redact is None else redact(text))
 
 
+def _redacted_report(text: str) -> str:
+    """Like `redacted`, for a text that may quote an error: also replace the credentials in its URLs."""
+    from agentbook.base.credentials import without_url_credentials  # imported lazily to keep `import agentbook` fast
+
+    return without_url_credentials(redacted(text))
+
+
 def redacted_by_books(text: str) -> str:
     for known in _redactors.copy():
         redact = known()
@@ -118,7 +125,9 @@ def guard_log(redact: Callable[[str], str]) -> None:
 def _cleaned(record: logging.LogRecord, formatter: logging.Formatter) -> logging.LogRecord:
     """Redact a log record. Records that may contain run data are also escaped for the terminal."""
     package = str(record.name).partition(".")[0]
-    safe = printable if package in ("agentbook", "asyncio", "nats") else str
+    has_run_data = package in ("agentbook", "asyncio", "nats")
+    safe = printable if has_run_data else str
+    redact = _redacted_report if has_run_data else redacted
     indented = one_message if package == "agentbook" else safe
     try:
         message = record.getMessage()
@@ -128,12 +137,12 @@ def _cleaned(record: logging.LogRecord, formatter: logging.Formatter) -> logging
         whole = reprlib.Repr()
         whole.maxstring = whole.maxother = sys.maxsize
         message = whole.repr((record.msg, record.args))
-    clean = indented(redacted(message))
+    clean = indented(redact(message))
     if clean != message:
         record.msg, record.args = _in_parts(record, clean)
     if isinstance(record.exc_info, tuple):
         trace = formatter.formatException(record.exc_info)
-        clean = safe(redacted(trace))
+        clean = safe(redact(trace))
         if clean != trace:
             record.exc_info = None  # a handler could read the unredacted exception
         clean = indented(clean)
@@ -159,7 +168,7 @@ def _in_parts(record: logging.LogRecord, clean: str) -> tuple[object, tuple[obje
 
 def notify(log: logging.Logger, line: str, *, warning: bool = True) -> None:
     """Print a notice to the terminal, or log it if there is none. Warnings also print if logging is not set up."""
-    line = one_message(redacted(line))
+    line = one_message(_redacted_report(line))
     unhandled = warning and not log.root.handlers
     on_terminal = sys.stderr is not None and sys.stderr.isatty()  # pyright: ignore[reportUnnecessaryComparison] - None under pythonw
     if on_terminal or unhandled:

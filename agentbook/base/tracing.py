@@ -45,6 +45,7 @@ from opentelemetry.trace import Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from agentbook.base import system
+from agentbook.base.credentials import without_url_credentials
 from agentbook.base.errors import Signal
 from agentbook.base.notices import redacted
 
@@ -145,8 +146,9 @@ def failed(on: Span, error: BaseException | str, redact: Redact) -> None:
     if not on.is_recording():
         return
     kind, text, stack = _parts(error)
-    message = _shortened(redact(text))
-    details = {"exception.type": kind, "exception.message": message, "exception.stacktrace": _shortened(redact(stack))}
+    message = _shortened(without_url_credentials(redact(text)))
+    trace_text = _shortened(without_url_credentials(redact(stack)))
+    details = {"exception.type": kind, "exception.message": message, "exception.stacktrace": trace_text}
     on.add_event("exception", details)
     on.set_attribute("error.type", kind)
     on.set_status(Status(StatusCode.ERROR, message))

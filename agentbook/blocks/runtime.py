@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import cast, override
 
 from agentbook.base.errors import HaltSignal, LimitReached, Paused, ResumeHalt, RunHalted, StepMismatch
-from agentbook.base.ids import outside_key, subject_of
+from agentbook.base.ids import KeyPrefix, outside_key, subject_of
 from agentbook.blocks.catch_up import UnmatchedInBlock
 from agentbook.blocks.own_steps import Block, OwnSteps, SeenStep
 from agentbook.durable.calls.call_policy import CallPolicy
@@ -317,7 +317,7 @@ def _has_only_objects(call: StepCall) -> bool:
     return bool(names) and all(name in call.mutable for name in names)
 
 
-def _error_for_user(halt: ResumeHalt | HaltSignal, book: str) -> ResumeHalt | RunHalted:
+def _error_for_user(halt: ResumeHalt | HaltSignal, book: KeyPrefix) -> ResumeHalt | RunHalted:
     """Turn a child's signal into an exception for the user. The signal's key lacks the book's id."""
     if isinstance(halt, ResumeHalt):
         key = outside_key(book, halt.subject) if halt.key == halt.subject else halt.key

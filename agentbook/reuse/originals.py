@@ -17,7 +17,7 @@ from pydantic import BaseModel, ConfigDict, JsonValue
 from agentbook.base import codec
 from agentbook.base.codec import schemas
 from agentbook.base.errors import ConfigError, UsageError
-from agentbook.base.ids import call_key, outside_key, root_of, run_of
+from agentbook.base.ids import KeyPrefix, call_key, outside_key, root_of, run_of
 from agentbook.base.state.values import StoredValue
 from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal.approval_requests import changed_arguments, key_of_approval, subject_of_approval
@@ -114,6 +114,7 @@ class Original(BaseModel):
 
     Attributes:
         keys: the prefix of the run's idempotency keys.
+        escapes_keys: as in `Claim`.
         path: the indexes of the fork's point and of the calls whose sub-agents enclose the point.
         stops: the stops before the point, by `journal_of` and iteration. A fork stops in the same turns.
     """
@@ -122,6 +123,7 @@ class Original(BaseModel):
 
     calls: list[OriginalCall] = []
     keys: str = ""
+    escapes_keys: bool = False
     path: list[int] = []
     stops: dict[str, OriginalStop] = {}
 
@@ -239,8 +241,10 @@ def original_of(histories: Sequence[History], point: Call | None, value: list[Js
             stop.quote = quote
 
     claim = next(iter(histories[0].claims.by_id.values()), None)
-    keys = "" if claim is None else outside_key(claim.book, f"{claim.run}.")
-    return Original(calls=frozen, keys=keys, path=[usable.index(call) for call in path], stops=stops)
+    keys = "" if claim is None else outside_key(KeyPrefix(claim.book), f"{claim.run}.")
+    escapes_keys = claim is not None and claim.escapes_keys
+    indexes = [usable.index(call) for call in path]
+    return Original(calls=frozen, keys=keys, escapes_keys=escapes_keys, path=indexes, stops=stops)
 
 
 def overlapping(histories: Sequence[History]) -> set[Call]:

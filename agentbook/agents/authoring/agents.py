@@ -25,12 +25,10 @@ from agentbook.durable.calls.code_fingerprints import Declared
 from agentbook.durable.calls.tool_call_types import function_name
 from agentbook.durable.journal.model_requests import credentials_of
 from agentbook.durable.journal.records import Replay
-from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs.budgets import Budget
 from agentbook.durable.runs.limits import LoopBounds
 from agentbook.durable.runs.retries import RetryPolicy
 from agentbook.models import Model, ScriptedModel, ToolSpec, as_model
-from agentbook.models.api_keys import redact_environment
 from agentbook.models.context_window import MAX_RESULT_CHARACTERS, HistoryHook, KeepRecent
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.models.model import FunctionModel, ModelLike, answering, is_remote
@@ -77,8 +75,8 @@ class BaseAgent(Declared):
         """The model's name in journal records."""
         raise NotImplementedError
 
-    def prepare(self, redactor: Redactor) -> None:
-        """Check that the agent can run here, and redact the API keys in the environment. Raises `ConfigError`."""
+    def prepare(self) -> None:
+        """Check that the agent can run here. Raises `ConfigError`."""
         raise NotImplementedError
 
     @property
@@ -211,7 +209,7 @@ class RemoteAgent(BaseAgent):
     def pin(self) -> str:
         return ""
 
-    def prepare(self, redactor: Redactor) -> None:
+    def prepare(self) -> None:
         pass
 
 
@@ -361,12 +359,10 @@ class Agent(BaseAgent):
     def fixed_instructions(self) -> str:
         return self.instructions
 
-    def prepare(self, redactor: Redactor) -> None:
+    def prepare(self) -> None:
         model = answering(self.model)
         if is_remote(model):
             model.check()
-        if not isinstance(self.model, ScriptedModel):  # any other model, even a custom one, may read a provider's key
-            redact_environment(redactor)
 
     @property
     def secrets(self) -> Mapping[str, str]:

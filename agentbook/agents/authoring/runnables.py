@@ -47,12 +47,11 @@ def check_message(what: object, content: object) -> None:
 
 def prepare(what: Runnable, redactor: Redactor, *, sends: bool = True) -> None:
     """Call `BaseAgent.prepare` of an agent and its sub-agents. Unless it `sends` requests, spare it an SDK's import."""
+    redact_environment(redactor)  # a cell may have set a key since the book was opened
     if not isinstance(what, BaseAgent):
         return
-    if not sends and _is_known_without_sdk(what):
-        redact_environment(redactor)
-    else:
-        what.prepare(redactor)
+    if sends or not _is_known_without_sdk(what):
+        what.prepare()
     for tool in what.tools:
         if isinstance(tool, SubAgent):
             prepare(tool.agent, redactor, sends=sends)

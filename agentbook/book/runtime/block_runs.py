@@ -37,6 +37,7 @@ from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending_items import Waiting
 from agentbook.durable.runs.snapshots import Origin
 from agentbook.durable.runs.timers import now_of
+from agentbook.models.api_keys import redact_environment
 
 log = logging.getLogger(__name__)
 
@@ -77,6 +78,7 @@ class BlockRuns:
         agent: str | None = None,
         initial: InitialState | None = None,
     ) -> HeldRun | EndedRun:
+        redact_environment(self._loops.redactor)  # a cell may have set a key since the book was opened
         async with self._entering.setdefault(run, asyncio.Lock()):
             held = self.held.get(run)
             if held is not None and not held.lost and not held.turn.ended:

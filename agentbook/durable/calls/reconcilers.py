@@ -18,13 +18,14 @@ from pydantic import JsonValue
 from agentbook.base import codec
 from agentbook.base.annotations import signature_of
 from agentbook.base.errors import PayloadTooLarge, Signal, ValueNotJournalable
-from agentbook.base.ids import outside_key
 from agentbook.durable.calls.call_policy import Reconcile
 from agentbook.durable.calls.replay.code_tasks import is_cancelled
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import PastCall
+from agentbook.durable.journal.idempotency_keys import sent_key
 from agentbook.durable.journal.records import Resolution, StepAttempt, ToolIntent
 from agentbook.durable.journal.workflow_records import NamedRecords
+from agentbook.durable.journal.wrapped_errors import error_text
 
 
 def fence_argument(reconcile: Callable[..., object], fence: int) -> dict[str, object]:
@@ -66,7 +67,7 @@ unknown = Verdict("unknown")
 def verdict_of(returned: object, error: BaseException | None = None) -> Verdict | str:
     """Convert a reconciler's return value or exception to a verdict, or to the reason why the outcome is unknown."""
     if error is not None:
-        return f"reconcile raised {type(error).__name__}: {error}"
+        return f"reconcile raised {type(error).__name__}: {error_text(error)}"
     if not isinstance(returned, Verdict):
         return f"reconcile returned {returned!r:.200}; expected happened(value), did_not_happen or unknown"
     return "reconcile cannot tell" if returned.outcome == "unknown" else returned
@@ -126,7 +127,7 @@ async def reconciled(
 
 async def _ask_about_tool(writer: Writer, intent: ToolIntent, reconcile: Reconcile, value: JsonValue) -> Verdict | str:
     await writer.confirm_tail()
-    key = intent.once.outside if intent.once else outside_key(writer.book, intent.key)
+    key = sent_key(writer.book, intent)
     fence = fence_argument(reconcile, writer.claimed_at)
     try:
         verdict = reconcile(value, key, **fence)

@@ -18,6 +18,7 @@ from pydantic_core import from_json, to_json
 
 from agentbook.base import codec
 from agentbook.base.errors import JournalError, JournalUnavailable, PayloadTooLarge
+from agentbook.base.ids import KeyPrefix
 from agentbook.base.usage import Spent, Usage
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Facts, Fold, PastAttempt, PastCall
@@ -48,7 +49,6 @@ _PLAIN = (
     "upto",
     "head",
     "began",
-    "book",
     "fence",
     "claims_in_row",
     "iteration",
@@ -148,6 +148,8 @@ def _dump(fold: Fold) -> Json:
     unknown = [seq if seq in fold.intents else _call(call) for seq, call in fold.unknown_calls.items()]
     return {
         **{name: getattr(fold, name) for name in _PLAIN},
+        "book": fold.book.book,
+        "escapes_keys": fold.book.escapes,
         "holder": _record(fold.holder),
         "closed_by": _record(fold.closed_by),
         "advancing": _record(fold.last_commit),
@@ -185,6 +187,7 @@ def _load(stored: Json) -> Fold:
     facts.tried_at = stored["tried_at"]
     return Fold(
         **{name: stored[name] for name in _PLAIN},
+        book=KeyPrefix(stored["book"], stored.get("escapes_keys", False)),
         holder=_as_record(stored["holder"]),
         closed_by=_as_record(stored["closed_by"]),
         attempts={int(number): _as_attempt(attempt, intents) for number, attempt in stored["attempts"].items()},

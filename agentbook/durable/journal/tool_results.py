@@ -18,7 +18,7 @@ from agentbook.durable.journal.fold import PastCall
 from agentbook.durable.journal.record_drafts import RecordDraft
 from agentbook.durable.journal.records import Answer, ErrorInfo, Interruption, Replay, ToolResult
 from agentbook.durable.journal.redaction import Redactor
-from agentbook.durable.journal.wrapped_errors import redactor_for
+from agentbook.durable.journal.wrapped_errors import error_text, redactor_for
 
 _ERROR_CHARACTERS = 16_384
 _FRAMES = 12
@@ -58,13 +58,15 @@ _INPUT_ADVICE = (
 def error_info(error: BaseException | str) -> ErrorInfo:
     """Convert an exception or message to an `ErrorInfo`. A `ToolError` is stored as the error that it represents."""
     if isinstance(error, str):
-        return ErrorInfo(type="Error", message=shortened(error))
+        return ErrorInfo(type="Error", message=shortened(error_text(error)))
     return _error_info(error, redactor_for(error))
 
 
 def _error_info(error: BaseException, redactor: Redactor) -> ErrorInfo:
     def stored(text: str) -> str:
-        return shortened(redactor.text(text))  # in this order, because half of a secret would not be recognized
+        # A line of source code or a provider's body may have a URL that no message quotes.
+        clean = error_text(redactor.text(text))
+        return shortened(clean)  # last, because half of a secret would not be recognized
 
     if isinstance(error, ToolError):
         return ErrorInfo(type=error.type, message=stored(error.message))

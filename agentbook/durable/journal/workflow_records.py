@@ -16,6 +16,7 @@ from pydantic import JsonValue
 from agentbook.base.codec.exceptions import error_from_stored, stand_in_advice
 from agentbook.base.errors import JournalError
 from agentbook.base.failpoints import failpoint
+from agentbook.base.notices import redacted
 from agentbook.durable.journal.approval_requests import CallToApprove
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.fenced_writer import Before, Writer
@@ -38,6 +39,7 @@ from agentbook.durable.journal.records import (
     TimerFired,
 )
 from agentbook.durable.journal.tool_results import error_info, errors_in
+from agentbook.durable.journal.wrapped_errors import redactor_for
 
 _FEW_ERRORS = 16
 
@@ -275,9 +277,17 @@ def as_recorded(error: BaseException, record: StepError) -> BaseException:
             f"Step {record.name!r} raised {type(error).__name__}, which cannot be replayed: the run will halt if it "
             f"has to recover. {problem} Or catch it inside the step."
         )
-        return error
+        return _with_redacted_message(error)
     if any(map(stand_in_advice, errors_in(replayed))):
-        return error  # this execution can still catch it by its own class
+        return _with_redacted_message(error)  # this execution can still catch it by its own class
     for copy, original in zip(errors_in(replayed), errors_in(error), strict=False):
         copy.__traceback__ = original.__traceback__
     return replayed.with_traceback(error.__traceback__)
+
+
+def _with_redacted_message(error: BaseException) -> BaseException:
+    """Redact the arguments of a live error in place, because a library may send its message to a model."""
+    redactor = redactor_for(error)
+    args = tuple(redacted(redactor.text(arg)) if type(arg) is str else arg for arg in error.args)
+    object.__setattr__(error, "args", args)  # its class may be a frozen dataclass
+    return error

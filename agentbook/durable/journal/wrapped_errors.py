@@ -1,7 +1,7 @@
-"""Find the errors that an error wraps, and keep the credentials of their URLs out of a record (operations/secrets.md).
+"""Find the errors that an error wraps, and keep the credentials in their URLs out of records (operations/secrets.md).
 
-An HTTP client's error quotes its URL, and code may wrap that error in order to hide the key. What is found in a wrapped
-error is redacted in the outer error too, which may quote it. It is not redacted in any other value.
+An HTTP client's error quotes its URL, with the key. What is found in an error, or in one that it wraps, is redacted in
+that whole error. It is not redacted in any other value, because a stranger may have chosen the URL.
 """
 
 from __future__ import annotations
@@ -33,28 +33,39 @@ _CLASS_NAMES = ("class", "ancestors", "bases")
 
 
 def serialized_error(error: BaseException) -> JsonValue:
-    """Serialize an error for a record, without the credentials in the URLs of the errors that it wraps."""
+    """Serialize an error for a record, without the credentials in its URLs."""
     stored = cast("Fields", error_to_stored(error))
-    inner_errors = to_json([stored.get(name) for name in _INNER_ERRORS]).decode()
-    return _redact_stored(stored, redactor_for(error, inner_errors))
+    return _redact_stored(stored, redactor_for(error, to_json(stored).decode()))
 
 
-def redactor_for(error: BaseException, *other_texts: str) -> Redactor:
-    """Return a redactor for the credentials in the URLs that the errors inside `error`, or `other_texts`, quote."""
-    texts = list(other_texts)
-    with suppress(Exception):  # user code: whatever an attribute raises must not hide the error itself
-        for link in chain_of(error):
-            if link is not error:
-                texts += traceback.format_exception_only(link)
-    # The writer redacts known secrets. It would miss one, such as a whole URL, if a part of it were replaced here.
-    text = redacted("\n".join(texts))
+def error_text(error: BaseException | str) -> str:
+    """Return an error's message for a record or a model, without the credentials in its URLs."""
+    return redactor_for(error).text(str(error))
+
+
+def redactor_for(error: BaseException | str, *other_texts: str) -> Redactor:
+    """Return a redactor for the credentials in the URLs that an error, the errors inside it or `other_texts` quote."""
+    texts = [error] if isinstance(error, str) else _texts_of(error)
+    texts += other_texts
+    found: dict[str, str] = {}
+    for text in texts:  # one by one, so that the links in a response cannot use up the room before the error's own URL
+        # The writer redacts known secrets. It would miss one, such as a whole URL, if a part of it were replaced here.
+        found |= credentials_in_urls(redacted(text))
     redactor = LocalRedactor(Redactor(environ={}))
     room = _MOST_CHARACTERS
-    for secret, name in credentials_in_urls(text).items():
+    for secret, name in found.items():
         if len(secret) <= room:
             redactor.add(secret, name)
             room -= len(secret)
     return redactor
+
+
+def _texts_of(error: BaseException) -> list[str]:
+    texts: list[str] = []
+    with suppress(Exception):  # user code: whatever an attribute raises must not hide the error itself
+        for link in chain_of(error):
+            texts += traceback.format_exception_only(link)
+    return texts
 
 
 def _redact_stored(stored: Fields, redactor: Redactor) -> Fields:

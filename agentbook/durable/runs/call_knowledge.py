@@ -16,6 +16,7 @@ from agentbook.base.ids import check_any_run_id, root_of, run_of, subject_of
 from agentbook.durable.calls.executions import ask_about
 from agentbook.durable.journal import effect_ledger
 from agentbook.durable.journal.fold import Fold, PastCall
+from agentbook.durable.journal.idempotency_keys import sent_key
 from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.journal.records import Claim, Pause
 from agentbook.durable.journal.unknown_outcomes import (
@@ -46,12 +47,16 @@ _processes: dict[str, str] = {}
 
 @dataclass(frozen=True, slots=True)
 class Knowledge:
-    """The facts about a call that limit its resolutions. The attributes are those of `Waiting`."""
+    """The facts about a call that limit its resolutions. The attributes are those of `Waiting`.
+
+    `key` is set only for a copy. The executed call's journal may have another form of keys.
+    """
 
     known: Known | None = None
     executing_in: str = ""
     is_busy: bool = False
     original: str = ""
+    key: str = ""
 
     def refuse_contrary(self, outcome: Outcome, call: str) -> None:
         """Raise `OperationRejected` if what is known contradicts an outcome. `call` names the call for the user."""
@@ -108,8 +113,10 @@ async def knowledge_of(connection: Connection, found: StoredCall | None) -> Know
     start = start_of(found.call)
     is_busy = await _is_busy(connection, found)
     if start.original is not None:
-        original = await _of_executed(connection, await find_by_key(connection, start.original))
-        return replace(original, is_busy=is_busy, original=start.original)
+        executed = await find_by_key(connection, start.original)
+        original = await _of_executed(connection, executed)
+        key = "" if executed is None else sent_key(executed.fold.book, start_of(executed.call))
+        return replace(original, is_busy=is_busy, original=start.original, key=key)
     if start.once is None or start.once.entry is None:
         return replace(await _of_executed(connection, found), is_busy=is_busy)
 

@@ -27,7 +27,6 @@ from agentbook.base.errors import (
     UsageError,
 )
 from agentbook.base.failpoints import failpoint
-from agentbook.base.ids import outside_key
 from agentbook.durable.calls.call_path import ms_since
 from agentbook.durable.calls.call_policy import HANDLER, OPTIONS, CallPolicy
 from agentbook.durable.calls.gate import NewCall
@@ -39,6 +38,7 @@ from agentbook.durable.journal import approval_requests, replay_by_position
 from agentbook.durable.journal.call_sources import read_source
 from agentbook.durable.journal.error_outcomes import doubt_about_report, names_interruption
 from agentbook.durable.journal.fold import PastCall
+from agentbook.durable.journal.idempotency_keys import sent_key
 from agentbook.durable.journal.model_requests import RequestPart, digest_of, parts_of
 from agentbook.durable.journal.payloads import filled
 from agentbook.durable.journal.reader import read_journal
@@ -57,6 +57,7 @@ from agentbook.durable.journal.records import (
 )
 from agentbook.durable.journal.replay_by_position import Interrupted, RunAgain, ToolDecision, Unresolved
 from agentbook.durable.journal.tool_results import append_result, error_info
+from agentbook.durable.journal.wrapped_errors import error_text
 from agentbook.durable.runs.inputs import Placement
 from agentbook.durable.runs.limits import LONGEST_SECONDS
 from agentbook.models.messages import ModelReply, TruncatedReply, reject_truncated
@@ -374,7 +375,7 @@ class RemoteTurn:
         partial = [codec.plain(chunk) for chunk in call.partial]
         result = call.result
         if result is None:
-            key = call.intent.once.outside if call.intent.once else outside_key(self._writer.book, call.intent.key)
+            key = sent_key(self._writer.book, call.intent)
             return Instruction(do="run", key=key, partial=partial)
         if result.interrupted is not None:
             interruption = Interruption(partial=partial, cause=result.interrupted.cause)
@@ -425,9 +426,9 @@ class RemoteTurn:
             # A key blocks other runs without halting them, so the call must be pending.
             is_unknown = names_interruption(cause) or bool(doubt and call.intent.once)
         if result.interrupted is not None:
-            fields["interrupted"] = Interruption(partial=list(call.partial), cause=result.interrupted.cause)
+            fields["interrupted"] = Interruption(partial=list(call.partial), cause=error_text(result.interrupted.cause))
         elif is_unknown:
-            fields["interrupted"] = Interruption(partial=list(call.partial), cause=cause)
+            fields["interrupted"] = Interruption(partial=list(call.partial), cause=error_text(cause))
         elif result.error is not None:
             fields["error"] = error_info(result.error.raised)
             if doubt is not None:

@@ -239,6 +239,18 @@ def test_a_reported_timeout_leaves_the_outcome_of_an_unsafe_call_unknown(alone, 
     assert [record.interrupted is not None for record in results] == [is_unknown, False]
 
 
+@pytest.mark.rule("no-credential-in-an-error")
+def test_the_errors_of_a_remote_worker_have_no_credential(alone):
+    message = "No answer from https://bank.example/?api_key=made-up-5c1d9e07"
+    error = {"type": "TimeoutError", "message": message}
+    task = alone.start()
+    task.put("calls/0/tools", [PAY, FIND, PAY | {"name": "send"}])
+    for n, result in enumerate([{"error": error}, {"error": error}, {"interrupted": {"cause": message}}]):
+        assert task.put(f"calls/{n}/result", result) == 204
+    task.post("pause", error=error)
+    assert "made-up" not in str(alone.run.journal())
+
+
 def test_the_calls_of_a_remote_worker_pass_the_gate(alone, intercept):
     task = alone.start()
     intercept("model", Use(REPLY["output"]))

@@ -81,3 +81,14 @@ def test_call_key_encodes_the_position() -> None:
 def test_named_step_and_a_call_never_share_a_key() -> None:
     assert ids.step_key("order-42", "cell", "3") == "order-42.cell.@3"
     assert ids.step_key("r", "s", "0.3") != ids.call_key("r", "s", 0, 3)
+
+
+@pytest.mark.rule("keys-fit-a-header")
+@given(st.text(min_size=1))
+def test_an_idempotency_key_fits_a_header_and_names_one_step(name: str) -> None:
+    subject = ids.step_key("may", "main", name)
+    key = ids.outside_key(ids.KeyPrefix("8b3540ca6c07aa53", escapes=True), subject)
+    assert re.fullmatch(r"[ -~]*[!-~]", key)
+    assert ids.subject_of(key, "may") == subject
+    if re.fullmatch(r"[ -~]*[!-~]", name):
+        assert key == f"8b3540ca6c07aa53.{subject}"

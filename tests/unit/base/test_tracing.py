@@ -154,3 +154,13 @@ def test_token_attributes_follow_the_conventions(spans, usage, told):
         tracing.used(opened, usage)
     attributes = spans()[0].attributes
     assert (attributes.get("gen_ai.usage.input_tokens"), attributes.get("gen_ai.usage.output_tokens")) == told
+
+
+@pytest.mark.rule("no-credential-in-an-error")
+def test_a_span_has_no_credential_from_the_url_of_an_error(spans):
+    error = OSError("429 for https://ada:sesame@search.example/?q=tea&key=made-up-5c1d9e07")
+    with pytest.raises(OSError, match="429"), tracing.span("search", {}, plain):
+        raise error
+    (span,) = spans()
+    assert span.status.description == "429 for https://«redacted: login»@search.example/?q=tea&«redacted: key»"
+    assert "made-up" not in str(span.events[0].attributes)

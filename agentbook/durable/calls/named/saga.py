@@ -62,6 +62,7 @@ from agentbook.durable.journal.saga_compensation import CallToUndo
 from agentbook.durable.journal.tool_results import error_info
 from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.durable.journal.workflow_records import NamedRecords
+from agentbook.durable.journal.wrapped_errors import error_text
 
 _RESUMABLE = (JournalError, RunEnded)
 """Errors that do not fail a saga: it continues when its block is entered again."""
@@ -693,7 +694,7 @@ async def compensate_all(
 def compensation_halt(run: str, call: CallToUndo, error: BaseException, plan: Sequence[CallToUndo]) -> HaltSignal:
     label = saga_compensation.labels_of(planned.name for planned in plan)[call.name]
     cause = (
-        f"compensating {' '.join(label.split())} raised {type(error).__name__}: {error}\n"
+        f"compensating {' '.join(label.split())} raised {type(error).__name__}: {error_text(error)}\n"
         f"Fix the error, then continue the rollback: {handle_code(run)}.resume()"
     )
     return HaltSignal(run, cause)

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from agentbook.base.errors import Committed, RestartLimit, Stale
 from agentbook.base.failpoints import failpoint
 from agentbook.base.halt_messages import handle_code
-from agentbook.base.ids import new_claim_id
+from agentbook.base.ids import NO_PREFIX, KeyPrefix, new_claim_id
 from agentbook.durable.calls.call_policy import Reconcile
 from agentbook.durable.calls.journal_services import WITHOUT_WORKER, JournalServices
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
@@ -25,6 +25,7 @@ from agentbook.durable.calls.reconcilers import reconciled
 from agentbook.durable.journal.approval_requests import denial_of
 from agentbook.durable.journal.fenced_writer import Place, TailMoved, Writer, fenced_by
 from agentbook.durable.journal.fold import DIED, Fold
+from agentbook.durable.journal.idempotency_keys import escapes_keys
 from agentbook.durable.journal.reader import FoldCache, only_user_records_since, read_fold
 from agentbook.durable.journal.record_drafts import draft
 from agentbook.durable.journal.records import Claim, Commit, ErrorInfo, Interruption, Pause, Resolution, ToolResult
@@ -161,8 +162,8 @@ async def open_journal(
             # Check the parent between reading the child's tail and claiming it. In the opposite order, a fenced holder
             # of the parent could fence its successor's child.
             await parent.confirm_tail()
-        book = await _book_of_new_journal(writer, request)
-        fields = _claim_fields(request, fold, in_place=_is_same_remote_worker(request, previous), book=book)
+        keys = await _keys_of_new_journal(writer, request)
+        fields = _claim_fields(request, fold, in_place=_is_same_remote_worker(request, previous), keys=keys)
         if request.initial_state is not None and fold.head is None:
             fields["initial"] = await initial_values(connection, request.initial_state)
         claim = draft(Claim, fields)
@@ -193,12 +194,17 @@ def _has_same_delivery(request: JournalRequest, previous: Claim) -> bool:
     return is_same_number and not _is_same_remote_worker(request, previous)
 
 
-async def _book_of_new_journal(writer: Writer, request: JournalRequest) -> str:
-    """Return the id of the book that a journal's first claim records, or "" for a later claim."""
+async def _keys_of_new_journal(writer: Writer, request: JournalRequest) -> KeyPrefix:
+    """Return what a journal's first claim records about its idempotency keys, or `NO_PREFIX` for a later claim."""
     if writer.fold.head is not None:
-        return ""
-    began_in = request.began_in if writer.parent is None else writer.parent.book
-    return began_in or await writer.connection.book_id()
+        return NO_PREFIX
+    connection = writer.connection
+    if writer.parent is None:
+        book = request.began_in
+        escapes = await escapes_keys(connection, request.place.run, request.place.step)
+    else:
+        book, escapes = writer.parent.book
+    return KeyPrefix(book or await connection.book_id(), escapes)
 
 
 async def _begin_turn(
@@ -289,7 +295,9 @@ def check_delivery(request: JournalRequest, fold: Fold) -> None:
         raise fenced_by(holder)
 
 
-def _claim_fields(request: JournalRequest, fold: Fold, *, in_place: bool, book: str = "") -> dict[str, object]:
+def _claim_fields(
+    request: JournalRequest, fold: Fold, *, in_place: bool, keys: KeyPrefix = NO_PREFIX
+) -> dict[str, object]:
     fields: dict[str, object] = {
         "worker": request.worker,
         "dispatch": request.dispatch,
@@ -298,7 +306,8 @@ def _claim_fields(request: JournalRequest, fold: Fold, *, in_place: bool, book: 
         "prev": fold.last_commit.seq if fold.last_commit else None,
         "head": fold.head,
     }
-    optional = {"forced": request.forced, "in_place": in_place, "book": book, "process": request.process}
+    optional = {"forced": request.forced, "in_place": in_place, "process": request.process}
+    optional |= {"book": keys.book, "escapes_keys": keys.escapes}
     if not in_place:
         optional["changed"] = request.changed
     return fields | {name: value for name, value in optional.items() if value}  # stored only if set

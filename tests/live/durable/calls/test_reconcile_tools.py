@@ -327,4 +327,4 @@ def test_steps_of_one_name_never_share_a_key(book):
 
     with pytest.raises(RunHalted, match="a service would drop the second"):
         book.start(charges).wait()
-    assert [key.partition("@")[2] for key in keys] == ["inside", "inside·2", "given"]
+    assert [key.rpartition(".")[2] for key in keys] == ["@inside", "%40inside%C2%B72", "@given"]

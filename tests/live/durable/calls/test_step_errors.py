@@ -114,7 +114,7 @@ def test_a_halt_names_the_cause_of_a_librarys_connection_error(book):
     async def flow(run, _):
         raise ConnectionError("Connection error.") from httpx2.ProxyError(f"407 from http://ada:pw@proxy?key={KEY}")
 
-    with pytest.raises(RunHalted, match=r"Connection error: 407 from http://proxy\?«redacted: key»"):
+    with pytest.raises(RunHalted, match=r"Connection error: 407 from http://«redacted: login»@proxy\?«redacted: key»"):
         book.start(flow).wait()
 
 
@@ -125,7 +125,7 @@ def search(words: str) -> None:
         raise LookupError("The search has failed.") from error
 
 
-@pytest.mark.rule("no-credential-in-a-wrapped-error")
+@pytest.mark.rule("no-credential-in-an-error")
 async def test_a_wrapped_error_has_no_credential_live_or_in_a_replay(runs):
     for _ in ("live", "replay"):
         run = await runs.holder("pauses")

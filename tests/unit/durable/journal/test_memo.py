@@ -9,6 +9,7 @@ from support.journal_model import Paper
 from support.journal_scenarios import asks, play, tales
 from support.tiers import times
 
+from agentbook.base.ids import KeyPrefix
 from agentbook.base.usage import Spent
 from agentbook.durable.journal import fold_cache
 from agentbook.durable.journal.checkpoints import store
@@ -328,6 +329,15 @@ def test_unreadable_memo_is_ignored(stored):
 @pytest.mark.parametrize("stored", [b"", b"junk", b"[1]", b"7", b"{}", b'{"v":2'])
 def test_malformed_memo_is_ignored(stored):
     assert fold_cache.parse(stored) is None
+
+
+@pytest.mark.rule("keys-fit-a-header")
+def test_a_memo_keeps_the_form_of_the_idempotency_keys():
+    state = Fold(book=KeyPrefix("8b3540ca6c07aa53", escapes=True))
+    stored = fold_cache.parse(fold_cache.Memo(1, "claim", 0, state).encode())
+    assert fold_cache.build(stored).fold.book == state.book
+    del stored["fold"]["escapes_keys"]  # as version 0.3.0 wrote it
+    assert not fold_cache.build(stored).fold.book.escapes
 
 
 def test_memo_of_another_version_is_ignored():

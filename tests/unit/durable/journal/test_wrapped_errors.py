@@ -1,4 +1,4 @@
-"""A record has no credential from the URL of an error that another error wraps."""
+"""A record has no credential from the URL of an error, or of one that it wraps."""
 
 from email.message import Message
 from types import SimpleNamespace
@@ -14,7 +14,7 @@ from agentbook.durable.journal.redaction import LocalRedactor, Redactor
 from agentbook.durable.journal.tool_results import error_info
 from agentbook.durable.journal.wrapped_errors import serialized_error
 
-pytestmark = pytest.mark.rule("no-credential-in-a-wrapped-error")
+pytestmark = pytest.mark.rule("no-credential-in-an-error")
 
 KEY = "made-up-5c1d9e07b3a2"
 URL = f"https://search.example/?q=tea&key={KEY}"
@@ -31,6 +31,7 @@ def recorded(error):
 
 
 WRAPPERS = {
+    "not wrapped": lambda inner: inner,
     "cause": lambda inner: with_attributes(LookupError(), __cause__=inner),
     "context": lambda inner: with_attributes(LookupError(), __context__=inner),
     "quoted": lambda inner: with_attributes(LookupError(f"Failed: {inner}"), __context__=inner, __cause__=None),
@@ -62,14 +63,30 @@ def test_a_credential_is_redacted_however_its_error_is_wrapped(wrap):
     ids=["no host", "password", "token as user", "urllib", "aiohttp", "note", "echo"],
 )
 def test_a_credential_is_found_wherever_a_client_keeps_its_url(inner, secret):
+    assert secret not in recorded(inner)
     error = WRAPPERS["cause"](inner)
     cause = error_from_stored(serialized_error(error)).__cause__
     assert isinstance(cause, type(inner))
     assert secret not in f"{recorded(error)} {vars(cause)}"
 
 
-def test_the_outer_error_keeps_its_own_data():
-    error = LookupError("SUMMER2024", f"https://pay.example/?token={KEY}")
+def test_a_message_has_no_credential():
+    assert error_info(f"403 for {URL}").message == "403 for https://search.example/?q=tea&«redacted: key»"
+
+
+def test_a_line_of_the_traceback_has_no_credential():
+    with pytest.raises(ValueError, match="substring") as caught:
+        "https://search.example/?api_key=written-1n-the-code".index("!")
+    assert "written-1n-the-code" not in recorded(caught.value)
+
+
+def test_the_links_in_a_response_do_not_crowd_out_the_url_of_the_error():
+    page = " ".join(f"/file?api_key={number:020}" for number in range(600))
+    assert KEY not in recorded(with_attributes(OSError(URL), body=page))
+
+
+def test_the_outer_error_keeps_its_ordinary_data():
+    error = LookupError("SUMMER2024", f"https://shop.example/?page_token={KEY}")
     error.__cause__ = OSError("404 for https://shop.example/?code=SUMMER2024")
     assert error_from_stored(serialized_error(error)).args == error.args
 
