@@ -82,10 +82,10 @@ class UnsafeRequest(Scope):
         return self._with_candidates(model) or model
 
     def _with_candidates(self, model: Model) -> Model | None:
-        """Return a copy in which each fallback is a `_Candidate`, or None if the model has no fallbacks."""
+        """Return a copy in which each fallback is a `_WatchedFallback`, or None if the model has no fallbacks."""
         if isinstance(model, FallbackModel):
             chain = copy.copy(model)
-            chain.models = [self._with_candidates(member) or _Candidate(member, self) for member in model.models]
+            chain.models = [self._with_candidates(member) or _WatchedFallback(member, self) for member in model.models]
             return chain
         wrapped = self._with_candidates(model.wrapped) if isinstance(model, WrapperModel) else None
         if wrapped is None:
@@ -95,7 +95,7 @@ class UnsafeRequest(Scope):
         return wrapper
 
 
-class _Candidate(WrapperModel):
+class _WatchedFallback(WrapperModel):
     """One model of a `FallbackModel`. It starts only if those before it have had no effect."""
 
     def __init__(self, wrapped: Model, request: UnsafeRequest) -> None:
