@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from soak.faults.chaos import service
+from soak.faults.chaos import service, slips
 from soak.faults.chaos.adversary import AWAY
 from soak.faults.chaos.weather import Report, Times, Weather
 from soak.faults.chaos.workers import variables
@@ -91,7 +91,8 @@ class Cast:
 
 def cast_of(weather: Weather, number: int) -> Cast:
     rng = random.Random(f"{weather.seed} {number}")
-    kind = rng.choice(sorted(service.KINDS))
+    left_out = slips.KINDS if weather.is_orderly else ()  # they need an operator even without a blow
+    kind = rng.choice(sorted(service.KINDS.keys() - left_out))
     is_cancelled = rng.random() < 0.2 and not weather.is_orderly
     return Cast(f"r{number}", kind, rng.uniform(0.2, 6.0) if is_cancelled else None)
 
@@ -176,6 +177,8 @@ class People:
                 self._patiently(run.resume)
             elif info.status == "halted":
                 halted.append(run)
+            elif cast.kind in slips.AGENTS and info.status == "waiting":
+                self._deny(run)
             elif cast.kind == "chat" and info.status == "waiting":
                 self._converse(cast, run)
             elif cast.kind == "reader" and cast.told < len(stormy.TOLD):
@@ -198,6 +201,13 @@ class People:
         with contextlib.suppress(RunEnded):
             self._patiently(lambda: run.follow_up(message, request_id=message))
         cast.told += 1
+
+    def _deny(self, run: Run) -> None:
+        """Deny each call that may repeat an earlier one."""
+        for item in self._patiently(lambda: run.pending(0)):
+            if item.kind == "approval":
+                with contextlib.suppress(RunEnded):
+                    self._patiently(lambda item=item: run.deny(item.subject))
 
     def _set_aside(self, cast: Cast, run: Run, info: RunInfo) -> None:
         """Leave a halted run of an orderly storm alone. Only the provider may halt one, before `resume_all`."""
@@ -252,11 +262,12 @@ class People:
                 violations.append(f"{cast}: answered {answers}")
         elif status == "completed":
             answer = self._patiently(lambda: run.wait(30))
-            if answer != stormy.expected(cast.kind, cast.run) or cast.kind == "trip":
+            expected = slips.expected if cast.kind in slips.KINDS else stormy.expected
+            if answer != expected(cast.kind, cast.run) or cast.kind == "trip":
                 violations.append(f"{cast}: answered {answer!r}")
         elif (cast.kind, status) != ("trip", "aborted") and not (cast.cancelled and status == "cancelled"):
             violations.append(f"{cast}: {status}: {self._why(run)}")
-        may_lack = cast.cancelled or (cast.kind in stormy.UNRESOLVED and not self._weather.is_orderly)
+        may_lack = cast.cancelled or (cast.kind in (*stormy.UNRESOLVED, *slips.AGENTS) and not self._weather.is_orderly)
         names = sorted(effect.rpartition("/")[2] for effect in effects)
         if not may_lack and cast.kind in service.EFFECTS and names != sorted(service.EFFECTS[cast.kind]):
             violations.append(f"{cast}: {status}, but what happened is {done}")

@@ -1,4 +1,4 @@
-"""What the storm's workers serve: the runs of `stormy`, and a Pydantic AI agent whose provider can be taken away."""
+"""What the storm's workers serve: the runs of `stormy` and `slips`, and an agent whose provider can be taken away."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import threading
 import time
 
 import pydantic_ai
+from soak.faults.chaos import slips
+from soak.faults.chaos.slips import insistent, stubborn, typos  # noqa: F401 - served too
 from support.agents import stormy
 from support.agents.stormy import *  # noqa: F403 - `agentbook worker` serves the top-level names of this module
 from support.providers.script import Answer, Call, Refusal
@@ -42,9 +44,10 @@ chat = PydanticAgent(
     on_unknown="halt",
 )
 
-KINDS = {**stormy.KINDS, "chat": chat}
+KINDS = {**stormy.KINDS, **slips.KINDS, "chat": chat}
 EFFECTS = {
     **stormy.EFFECTS,
+    **slips.EFFECTS,
     "chat": ["voucher", *(f"{message}-{letter}" for message in MESSAGES for letter in "abcd")],
 }
 
