@@ -95,6 +95,9 @@ class Bank:
         replay = {} if "read_only" in options else {"replay": "unsafe"}
         return tool(**replay | options)(self.pay)
 
+    def script(self):
+        return [ToolCall("pay", {"order": self.order}) for _ in range(1 + self.calls_twice)]
+
     def name(self):
         return f"order-{self.order}-{os.urandom(3).hex()}"
 
@@ -153,7 +156,7 @@ def clerk(bank, tools, call=None):
         """Ship the order."""
         raise ValueError("out of stock")
 
-    script = [call or ToolCall("pay", {"order": bank.order})]
+    script = [call] if call else bank.script()
     if bank.rolls_back:
         script.append(ToolCall("ship"))
     return Agent(bank.name(), model=ScriptedModel([*script, "Done."]), tools=[*tools, ship])
@@ -169,8 +172,8 @@ def through_sub_agent(bank, child, **options):
     return bank.book.start(boss, "Pay.", saga=bank.rolls_back)
 
 
-def paying_agent(bank, options):
-    script = [ToolCall("pay", {"order": bank.order}), "Done."]
+def paying_agent(bank, options, at_most=None):
+    script = [*bank.script()[:at_most], "Done."]
     return Agent(bank.name(), model=ScriptedModel(script), tools=[bank.declared(options)])
 
 
@@ -203,7 +206,7 @@ def in_workflow(bank, call):
 
 
 def on_run_agent(bank, options):
-    agent = paying_agent(bank, {})
+    agent = paying_agent(bank, {}, at_most=1)  # the workflow itself repeats the agent
     return in_workflow(bank, lambda run, _: run.agent("clerk", agent, "Pay.", **options))
 
 
@@ -236,7 +239,7 @@ def as_saga_step(bank, options):
 
 def with_pydantic_ai(bank, pay, call=None):
     async def reply(messages, _):
-        if len(messages) == 1:
+        if len(messages) == 1 or (bank.calls_twice and len(messages) == 3):
             return pydantic_ai.ModelResponse([call or pydantic_ai.ToolCallPart("pay", {"order": bank.order})])
         return pydantic_ai.ModelResponse([pydantic_ai.TextPart("Done.")])
 
@@ -254,8 +257,9 @@ def of_pydantic_ai(bank, options):
 
 def in_loop(bank, pay):
     async def loop(_):
-        with suppress(TimeoutError, ValueError, ToolError):  # the call's status says how it ended
-            await pay(order=bank.order)
+        for _ in range(1 + bank.calls_twice):
+            with suppress(TimeoutError, ValueError, ToolError):  # the call's status says how it ended
+                await pay(order=bank.order)
         return "Done."
 
     return bank.book.start(FunctionAgent(loop, name=bank.name()), "Pay.")
@@ -271,6 +275,8 @@ def on_journaled_tools(bank, options):
             "state": {"state": ["pay"]},
             "reconcile": {"reconcile": {"pay": value}},
             "once": {"once": {"pay": value}},
+            "failed_on": {"failed_on": {"pay": value}},
+            "repeat": {"repeat": ["pay"]},
         }.get(option, {option: value})
 
     keywords = {}
@@ -295,7 +301,8 @@ def in_handler(bank, run, replay="unsafe", **options):
     async def checkout(ctx):
         journal = await ctx.journal()
         try:
-            await journal.tool(ToolCall("pay", {"order": bank.order}), replay, run, **options)
+            for call in bank.script():
+                await journal.tool(call, replay, run, **options)
         except ConfigError as refusal:
             return await ctx.complete(f"refused: {refusal}")
         return await ctx.complete("Done.")
@@ -482,6 +489,8 @@ OF_TOOL = {
     "compensate",
     "state",
     "cache",
+    "failed_on",
+    "repeat",
 }
 OF_STEP = OPTIONS - {"approve", "compensate", "state", "cache"}
 OF_LIBRARY = OF_TOOL - {"timeout", "compensate"}
@@ -501,7 +510,7 @@ APPLIES = {
     on_journaled_tools: OF_LIBRARY,
     of_journaled_tools: OF_LIBRARY,
     on_mcp_tools: {"replay", "timeout", "approve", "once", "cache"},
-    on_handler_call: {"replay", "on_unknown", "approve", "reconcile", "once"},
+    on_handler_call: {"replay", "on_unknown", "approve", "reconcile", "once", "failed_on"},
     as_handler_call: OF_TOOL - {"compensate", "state"},
     on_bridge: {"replay", "on_unknown", "approve", "once"},
 }
