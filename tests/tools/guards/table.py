@@ -1,4 +1,4 @@
-"""The mutations of `make guards`: the fence, claims, events, the restart limit, replay, the gate, tries and state.
+"""The mutations of `make guards`: the fence, claims, events, restarts, replay, the gate, doubts, tries and state.
 
 Each entry quotes source text, and must follow when that text changes. So other rules have only `pytest.mark.rule`.
 """
@@ -448,6 +448,34 @@ GUARDS = (
         "TRUSTED_SECONDS = 0.1\n",
         "TRUSTED_SECONDS = 100\n",
         "live/durable/runs/test_write_notices.py::test_a_lost_notice_delays_a_steer_by_at_most_100_ms",
+    ),
+    Guard(
+        "doubt: an error that is not listed may have followed the effect",
+        "durable/journal/error_outcomes.py",
+        "    if not doubtful:\n        return None\n",
+        "    return None\n",
+        "live/durable/calls/test_doubtful_errors.py::test_an_error_that_leaves_the_code_halts_in_any_attempt",
+    ),
+    Guard(
+        "doubt: a replay raises the error instead of starting the step",
+        "durable/journal/fold.py",
+        "        if step is not None and step.keeps_error:\n            return step.error\n",
+        "",
+        "live/durable/calls/test_doubtful_errors.py::test_a_retry_policy_replays_a_caught_error",
+    ),
+    Guard(
+        "doubt: a model's repetition needs an approval",
+        "durable/journal/repeated_calls.py",
+        '        elif call.in_doubt:\n            yield EarlierCall(call, intent, "doubtful")\n',
+        "",
+        "live/durable/calls/test_doubtful_errors.py::test_a_model_may_correct_but_not_repeat_a_doubtful_call",
+    ),
+    Guard(
+        "doubt: the effect key stays taken",
+        "durable/journal/effect_ledger.py",
+        'status="unknown", caught=digest_of_error',
+        'status="failed", caught=digest_of_error',
+        "live/durable/calls/test_doubtful_errors.py::test_one_resolution_ends_the_halts_of_a_nightly_run",
     ),
     Guard(
         "tries: another effect asks while one is unmatched",
