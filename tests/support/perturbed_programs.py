@@ -1,8 +1,8 @@
 """Seeded programs that pay orders, each in two versions, and the bank that counts their payments.
 
 The second version is *perturbed*: it differs from the first in ways that real code differs between two executions.
-Where a program would pay twice as plain Python, it declares an effect key, or ``repeat=True`` for installments. The
-bank knows nothing of the journal, so any other payment is a fault of the library, whatever the journal says.
+Where a program would pay twice as plain Python, it declares an effect key, or ``repeat=True`` for installments, or its
+steps are equal. The bank knows nothing of the journal, so any other payment is a fault of the library.
 
 There are two forms. A *script* is Python source that uses named steps. A *plan* lists the tool calls that a model
 requests, reply by reply.
@@ -29,6 +29,7 @@ OF_PLANS = (*OF_SCRIPTS, ASKS_AGAIN, ASKS_AGAIN, ASKS_AGAIN)
 
 UNKNOWN_OUTCOME, NEW_TRY, LATE_VALUE = "an unknown outcome", "a new try", "a payment that outlasted its time-out"
 PERTURBED, ALREADY_DONE = "a perturbation", "a duplicate with other arguments"
+EQUAL_STEP = "a duplicate without an effect key"
 
 KEY, REPEAT, RAISE = "once=", "repeat=True", 'on_unknown="raise"'
 CHILD_RUNS = PAYING_CHILD, FAILING_CHILD, HALTING_CHILD, LATE_CHILD = "pays", "fails", "halts", "is late"
@@ -152,14 +153,17 @@ async def refund(_):
     await asyncio.sleep(1)
 
 
-async def pay(step, name, *, fee=0, reconciled=False, wraps=None, key_of=None, **details):
+async def pay(step, name, *, fee=0, reconciled=False, wraps=None, key_of=None, twice=False, **details):
     """Pay through `run.step` or `saga.do`. The step's function gets `details` as an argument, `fee` by its closure.
 
     Args:
         key_of: the `key` method of the run, if that is a child run.
+        twice: whether the program has an equal step.
         details: the arguments of `charge`, and the step's options.
     """
     process = current.get()
+    if twice:
+        process.bank.events.add(EQUAL_STEP)
     options = {name: details.pop(name) for name in ("undo", "once", "repeat", "on_unknown") if name in details}
     if reconciled:
         options["reconcile"] = reconcile
@@ -433,9 +437,10 @@ class Script:
         return [f"await run.sleep({self._new('pause')!r}, {self._rng.choice((1, 3))})", *self._payment()]
 
     def _duplicate(self):
-        """Return one payment that is requested twice, like an event that is delivered twice."""
+        """Return one payment that is requested twice, like an event that is delivered twice. One in two has a key."""
         order = self._new("order")
-        first, second = self._pay(order, takes=2), self._pay(order, takes=2)
+        declared = {"once": repr(order)} if order[-1] in "13579" else {"twice": True}
+        first, second = self._pay(order, takes=2, **declared), self._pay(order, takes=2, **declared)
         return [*first, *second] if self._rng.random() < 0.5 else self._together([first, second])
 
     def _loop(self):

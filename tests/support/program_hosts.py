@@ -828,7 +828,7 @@ class InRemoteWorker(InOwnLoop):
         except PaymentFailed as error:
             if error.__context__ is not None:  # a remote worker classifies its own errors
                 return CallResult(interrupted={"partial": [], "cause": "timed out"})
-            return CallResult(error={"type": "PaymentFailed", "message": str(error)})
+            return CallResult(error={"type": "PaymentFailed", "message": str(error), "failed": True})
 
 
 HOSTS = {

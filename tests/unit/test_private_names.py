@@ -143,8 +143,8 @@ OURS = {"_agentbook_usage", "_as_sent", "_events", "_for_provider", "_in_state",
 OURS |= {"_read_for_card", "_read_only_card", "_reported_reasons", "_stopped_ms", "_stream", "_worked_ms"}
 """The package's own names that are used where no class of the module defines them."""
 
-NO_NAMES = {"_before", "_media_types", "_notebooks", "_sha256", "_widgets"}
-"""Suffixes and folders."""
+NO_NAMES = {"_before", "_duckdb", "_media_types", "_notebooks", "_sha256", "_widgets"}
+"""Suffixes and folders, and the module of a database's errors."""
 
 PRIVATE = re.compile(r"_+[a-z]\w*[a-z0-9]")
 

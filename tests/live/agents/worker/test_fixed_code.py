@@ -118,14 +118,14 @@ def test_a_workflow_with_a_typo_between_its_steps_repeats_none_of_them(book, wor
     assert done == ["first", "second"]
 
 
-def test_a_step_with_a_typo_runs_again_and_those_before_it_do_not(book, world):
+def test_a_safe_step_with_a_typo_runs_again_and_those_before_it_do_not(book, world):
     done, rates, does = world
     tried = []
 
     @workflow("order")
     async def order(run, given):
         await run.step("first", does("first"))
-        return await run.step("convert", convert)
+        return await run.step("convert", convert, replay="safe")
 
     def convert():
         tried.append(1)

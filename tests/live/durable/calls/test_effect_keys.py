@@ -310,8 +310,7 @@ def test_adding_a_key_to_a_recorded_step_does_not_repeat_it(book):
             await run.step("card", pay, 42, once=once)
 
     asyncio.run(cell(None))
-    with pytest.raises(agentbook.StepMismatch):
-        asyncio.run(cell("pay:42"))
+    asyncio.run(cell("pay:42"))
     assert paid == [42]
 
 
@@ -660,7 +659,7 @@ def test_effects_is_a_table_of_the_newest_keys(book):
     async def pay(run, _):
         for order in range(3):
             with suppress(ZeroDivisionError):
-                await run.step("card", divmod, 1, order, once=f"<pay>:{order}")
+                await run.step("card", divmod, 1, order, once=f"<pay>:{order}", failed_on=ZeroDivisionError)
 
     assert str(book.effects()) == "no effect keys"
     book.start(pay, run_id="shop").wait()

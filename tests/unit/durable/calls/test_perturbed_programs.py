@@ -11,7 +11,7 @@ from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
-from support.perturbed_programs import ALREADY_DONE, CLOCK, LATE_VALUE, NEW_TRY, PERTURBED, UNKNOWN_OUTCOME
+from support.perturbed_programs import ALREADY_DONE, CLOCK, EQUAL_STEP, LATE_VALUE, NEW_TRY, PERTURBED, UNKNOWN_OUTCOME
 from support.program_hosts import HOSTS, RUN, World
 from support.recovery_checks import disagreements
 from support.tiers import times
@@ -32,6 +32,7 @@ JUSTIFIED_BY = {
     "ResumeHalt": {UNKNOWN_OUTCOME},
     "approval": {UNKNOWN_OUTCOME, NEW_TRY},
     "(?s)StepMismatch: .* has already done": {ALREADY_DONE},
+    "StepMismatch: .* is called a second time": {EQUAL_STEP, PERTURBED},
     "StepMismatch": {PERTURBED, NEW_TRY, LATE_VALUE},
     "ReplayMismatch": {PERTURBED},
     "compensating .* the code no longer calls": {PERTURBED},
