@@ -72,6 +72,7 @@ class UnmatchedInBlock(UnmatchedCalls):
         names = self._index.alike(call, first) | self._index.started_beside(self._matched)
         if self.own is not None:
             names.update(self.own.dropped(facts, call, self._started))
+            names.update(self._index.safe_effects(call.digest, self.own.function_of(call)))
         failed_at = self._index.first_error(call.asked)
         if failed_at is not None:
             # Any later call may have been the fallback for the failed step, even in another block.
@@ -101,9 +102,12 @@ class _BlockIndex:
                 features.add(("tool", marker.role.name))
             if step.invokes_adapter:
                 features.add(_ANY_AGENT)
+            if marker.is_effect and marker.block is not None:
+                features.add((marker.args, marker.block.function))
             for feature in features:
                 self._by_feature[feature].append(marker)
-            self._beside[marker.beside].append(marker.name)
+            # A block that gets a reservation from the journal must also reach the step that has released it.
+            self._beside[marker.cleans_up_after or marker.beside].append(marker.name)
         for step in facts.steps.values():
             if step.error is not None:
                 self._failed[step.asked].append(step)
@@ -118,6 +122,10 @@ class _BlockIndex:
         if call.attached:
             markers = [marker for marker in markers if first and marker.seq > first]
         return {marker.name for marker in markers}
+
+    def safe_effects(self, digest: str, function: str) -> list[str]:
+        """Return the safe effects with these arguments. They store their function only as `BlockSite.function`."""
+        return [marker.name for marker in self._by_feature.get((digest, function), ())]
 
     def started_beside(self, calls: set[str | None]) -> set[str]:
         """Return the steps that started while the block was waiting for one of `calls`."""

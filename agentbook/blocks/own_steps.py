@@ -66,6 +66,11 @@ class OwnSteps:
         self._seen[call.name] = SeenStep(site, self._block)
         return site
 
+    def function_of(self, call: StepLike) -> str:
+        """Return the `BlockSite.function` of a call that has been matched."""
+        site = self._sites.get(call.name)
+        return "" if site is None else site.function
+
     def dropped(self, facts: Facts, call: StepLike, unmatched: Iterable[str]) -> list[str]:
         """Return the `unmatched` steps of this block that a new call may replace."""
         site = self._sites.get(call.name)
