@@ -58,7 +58,8 @@ async def decide(
         return StepOutcome(halted=Halted(first, first.why_unknown))
     if not (first.in_doubt or _has_done_its_work(facts, first)):
         return None
-    if answer is not None and first.final_record is not None:
+    has_gained_key = call.effect is not None  # as the halt advises. The key's ledger lacks the first call
+    if (answer is not None or has_gained_key) and first.final_record is not None:
         return _shared(first.final_record)
     await _note_refusal(writer, first)
     return _in_doubt(first) if first.in_doubt else _refused(writer, call, name, first)
@@ -86,6 +87,15 @@ async def _note_refusal(writer: Writer, first: NamedStep) -> None:
     if not writer.before_call:  # a dry run writes nothing
         pinned = [first.error.seq] if first.error and first.in_doubt else []
         await writer.append(Observed(repeated=name, after=pinned))
+
+
+async def keep_refusal_newest(writer: Writer, first: str) -> None:
+    """Record a block's refusal again if a parallel step has started since, because an answer would take it as stale."""
+    await writer.flush()
+    facts = writer.fold.facts
+    refusal = facts.repeated.get(first)
+    if refusal and any(step.marker and step.marker.seq > refusal.seq for step in facts.steps.values()):
+        await _note_refusal(writer, facts.steps[first])
 
 
 def _in_doubt(first: NamedStep) -> StepOutcome:

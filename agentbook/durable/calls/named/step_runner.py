@@ -28,7 +28,7 @@ from agentbook.base.ids import root_of, step_key
 from agentbook.base.notices import notify
 from agentbook.durable.calls.gate import Diverged
 from agentbook.durable.calls.holds import Hold, halt_for_other_run
-from agentbook.durable.calls.named import agent_calls, parallel, reruns
+from agentbook.durable.calls.named import agent_calls, equal_steps, parallel, reruns, safe_effects
 from agentbook.durable.calls.named.parallel import Completed
 from agentbook.durable.calls.named.questions_and_sleeps import (
     QuestionsAndSleeps,
@@ -117,6 +117,8 @@ class StepRunner:
                     raise ended.error
                 return self._steps.value(call)
         except asyncio.CancelledError:
+            if not entered:
+                safe_effects.keep_keys([call], execution)
             if not received and self._may_be_unrecorded(call, entered=entered):
                 # A repetition must reuse the step's name, or a replay would confuse the two.
                 take_back([call], caller)
@@ -163,6 +165,7 @@ class StepRunner:
             return ends
         except BaseException as error:
             execution.abandoned.abandon(effects, is_halt=not isinstance(error, asyncio.CancelledError))
+            safe_effects.keep_keys(calls, execution)
             raise
         finally:
             cancelled = task.cancelling() > cancellations
@@ -200,7 +203,9 @@ class StepRunner:
                     await execution_of(caller).receive(record.seq, record.at)
                 yield Completed(done.asked.removeprefix(self._services.prefix), self._steps.value(done))
         except asyncio.CancelledError:
-            execution_of(caller).abandoned.abandon(call.name for call in calls if call.name not in yielded)
+            missed = [call for call in calls if call.name not in yielded]
+            execution_of(caller).abandoned.abandon(call.name for call in missed)
+            safe_effects.keep_keys(missed, execution_of(caller))
             raise
 
     def _already_done(self, calls: Sequence[StepCall]) -> list[str]:
@@ -245,6 +250,7 @@ class StepRunner:
             else:
                 return False
         except (ResumeHalt, StepMismatch, Diverged):
+            safe_effects.keep_keys(calls, execution_of(caller))
             take_back(calls, caller, group)
             raise
         return True
@@ -325,6 +331,8 @@ class StepRunner:
             execution_of(caller).refusals.mismatch = mismatch
             if mismatch.abandoned and self._steps.facts.refused_fallbacks.get(mismatch.attempted) != mismatch.recorded:
                 await self._journal.writer.append(StepAbandoned(name=mismatch.recorded, fallback=mismatch.attempted))
+            if mismatch.equal:
+                await equal_steps.keep_refusal_newest(self._journal.writer, mismatch.recorded)
             if mismatch.equal and execution_of(caller).order.block_loop is not None:
                 # A loop would catch an exception, and go on without its remaining items. The block raises `mismatch`.
                 raise HaltSignal(self._place.run, str(mismatch), mismatch=Mismatch.of(mismatch))
@@ -356,8 +364,9 @@ class StepRunner:
         for call in calls:
             if call.policy.replay == "unsafe":
                 self._note_finished(execution, call)
-        if not execution.matched.has_written and any(end.record for end in ends):
-            execution.matched.has_written = any(not call.policy.read_only and call.role != "model" for call in calls)
+        if any(end.record for end in ends):
+            writes = (call.name for call in calls if not call.policy.read_only and call.role != "model")
+            execution.matched.last_write = next(writes, execution.matched.last_write)
         failed = [end for end in ends if end.error is not None and end.seq]
         if failed:
             self._note_errors(execution, calls, failed)
@@ -390,6 +399,8 @@ class StepRunner:
             assert end.error is not None, "the step has failed"
             call = by_name.get(end.name, calls[0])  # only the outcomes of a group have names
             execution.errors.mark_raised(end.error, end.seq, call, execution.root)
+            if safe_effects.leaves_key_open(self._steps.facts, call, end.error):
+                safe_effects.keep_keys([call], execution)
             is_final = isinstance(end.error, AlreadyDone) or (call.waits_for_run and isinstance(end.error, RUN_ENDINGS))
             is_users = call.described is None or call.waits_for_run
             if is_users and not is_final and self._services.undoing is None:

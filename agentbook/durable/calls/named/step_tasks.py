@@ -99,7 +99,7 @@ class InFlightStep:
     def __init__(self, journal: object, call: StepCall) -> None:
         self.name = call.name
         self.waits_for_run = call.waits_for_run
-        self.key_name = call.key_name
+        self.key_name = None if call.key_name == call.name else call.key_name
         self._scope = StepScope(journal, call.name, call.caller)
         self._waiters: list[asyncio.Future[None]] = []
 
