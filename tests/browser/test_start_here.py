@@ -113,6 +113,26 @@ def test_after_run_all_each_experiment_is_live_and_has_its_own_bank(window, shoo
     expect(first.locator(".ab-effects")).to_have_text("Bank: 1 refund, $60")
 
 
+def test_a_typo_in_the_readmes_email_tool_costs_one_click(lab, window, shoot):
+    setup, turn, *_ = (block.code for block in blocks("README.md", "ipython"))
+    lab.write("typo.ipynb", [edited(setup, "print(text", "print(txet").replace("outbox.txt", "typo.txt"), turn])
+    page = window.open("typo.ipynb")
+    card = page.chat("%%turn")
+    page.run_cell("%load_ext")
+    page.run_cell("%%turn")
+    expect(card).to_contain_text("send_email may have taken effect before it")
+
+    page.edit("%load_ext", "txet", "text")
+    page.run_cell("%load_ext")
+    page.run_cell("%%turn")
+    expect(card).to_contain_text("raised an error (NameError: name 'txet' is not defined) and may have taken effect")
+    shoot(page.cell("%%turn"), "readme-typo")
+    assert (lab.notebooks / "typo.txt").read_text() == ""
+    button(card, "Approve (may repeat an effect)").click()
+    expect(card).to_contain_text("Ada should have an email.")
+    assert (lab.notebooks / "typo.txt").read_text() == "We owe you $60.\n"
+
+
 def test_the_readmes_agent_is_edited_run_again_steered_crashed_and_graphed(lab, window, shoot):
     setup, *cells = (block.code for block in blocks("README.md", "ipython"))
     count_request = '    with open("requests.txt", "a") as requests:\n        print("request", file=requests)\n'

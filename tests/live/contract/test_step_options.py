@@ -6,7 +6,16 @@ from functools import partial
 import pytest
 from support.deadlines import DEADLINE
 
-from agentbook import AgentbookWarning, ConfigError, OutcomeUnknown, ResumeHalt, ToolCall, handler, tool, workflow
+from agentbook import (
+    ConfigError,
+    OutcomeUnknown,
+    ResumeHalt,
+    StepMismatch,
+    ToolCall,
+    handler,
+    tool,
+    workflow,
+)
 
 
 class Bank:
@@ -118,10 +127,14 @@ async def test_a_step_that_started_unsafe_stays_unsafe_when_its_tool_becomes_saf
     async with book.run("order") as run:
         assert await run.step("pay", tool(replay="unsafe")(bank.charge)) == 1
     pay = tool(replay="safe")(bank.charge)
-    async with book.run("order") as run:
-        assert await run.step("pay", pay) == 1
-        with pytest.warns(AgentbookWarning, match="pay"):  # a safe step would be executed for each call
+
+    async def twice():
+        async with book.run("order") as run:
             assert await run.step("pay", pay) == 1
+            await run.step("pay", pay)
+
+    with pytest.raises(StepMismatch, match="second time"):  # a safe step would be executed for each call
+        await twice()
     assert bank.requests == ["charge"]
 
 

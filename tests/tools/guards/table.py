@@ -513,6 +513,13 @@ GUARDS = (
         "live/book/test_tries.py::test_a_running_try_is_replaced_after_its_unsafe_call_and_starts_no_other",
     ),
     Guard(
+        "steps: a second equal unsafe step halts",
+        "durable/calls/named/steps.py",
+        "if any(name != call.name for name in call.equals) and not",
+        "if False and not",
+        "live/durable/calls/test_equal_steps.py::test_a_door_is_not_left_unlocked_and_each_answer_covers_one_call",
+    ),
+    Guard(
         "tries: an effect of a lost run makes a call ask",
         "reuse/tries.py",
         "[*repeats, *inherited, ",

@@ -232,12 +232,12 @@ def pinned_error(book):
 
 @says("repeat=True")
 def equal_step_after_a_wait(book):
-    async def program(run, repeat):
+    async def program(run):
         for _ in range(2):
-            await run.step("charge", str, repeat=repeat)
+            await run.step("charge", str)
             await run.sleep("month", 0)
 
-    return in_workflow(book, versions(partial(program, repeat=False), partial(program, repeat=True)))
+    return in_workflow(book, program)
 
 
 @says("ConnectionError: down", alone, delegated)
@@ -276,7 +276,7 @@ def failed_compensation(book):
 def paste_commands(book, message):
     commands = COMMAND.findall(message)
     assert commands, message
-    for command in commands:
+    for command in commands[:1] if "a second time" in message else commands:  # those are alternatives
         eval(command.replace("…", "'receipt'"), {"book": book})
 
 

@@ -395,14 +395,13 @@ def test_only_a_handle_that_showed_a_repeated_question_answers_it_by_its_plain_n
     assert (run.wait(), len(passes)) == (list(range(20)), 1)
 
 
-def test_a_redelivered_event_is_handled_once_with_a_warning(replayed):
+def test_a_redelivered_event_with_a_key_is_handled_once(replayed):
     bank = Bank()
 
     async def consume(run, _):
-        return [await run.step("book", bank.charge, event) for event in ("ada", "ben", "ada")]
+        return [await run.step("book", bank.charge, event, once=event) for event in ("ada", "ben", "ada")]
 
-    with pytest.warns(UserWarning, match="book"):
-        assert replayed(consume) == [*RECEIPTS[:2], RECEIPTS[0]]
+    assert replayed(consume) == [*RECEIPTS[:2], RECEIPTS[0]]
     assert bank.charged == ["ada", "ben"]
 
 
@@ -874,15 +873,14 @@ def test_a_rollback_halts_at_a_step_that_the_code_no_longer_calls(replayed):
     halted(replayed.run, "hotel")
 
 
-@pytest.mark.filterwarnings("ignore:Step 'charge' is recorded with equal arguments")
-def test_equal_concurrent_calls_share_a_step_and_a_task_inherits_its_parents_count(replayed):
+def test_equal_concurrent_calls_share_a_key_and_a_task_inherits_its_parents_count(replayed):
     bank, looks = Bank(), iter(range(100))
 
     async def follow(run, _):
         async def look():
             return await run.step("look", lambda: next(looks), replay="safe")
 
-        receipts = await asyncio.gather(*(run.step("charge", bank.charge, "ada", 0.2) for _ in range(2)))
+        receipts = await asyncio.gather(*(run.step("charge", bank.charge, "ada", 0.2, once="ada") for _ in range(2)))
         seen = [await look(), await asyncio.create_task(look()), await look()]
         return [receipts, seen]
 

@@ -58,8 +58,8 @@ class Declined(Exception):
 
 
 @pays(*NAMES)
-async def dictionaries_in_a_closure_of_which_one_comes_twice(run, pay):
-    events = [{"name": name} for name in ("ada", *NAMES)]
+async def dictionaries_in_a_closure(run, pay):
+    events = [{"name": name} for name in NAMES]
     return [await run.step("pay", lambda event=event: pay(event["name"])) for event in events]
 
 
@@ -172,7 +172,6 @@ async def a_time_out_during_a_payment_of_a_saga(run, pay):
 
 
 @pytest.mark.rule("steps-are-identified-by-name-and-arguments", "timeouts-are-replayed")
-@pytest.mark.filterwarnings("ignore:step 'pay' is recorded with equal arguments")
 @pytest.mark.parametrize(("program", "whom", "places"), PROGRAMS)
 @pytest.mark.usefixtures("repeated_timeouts")
 async def test_every_host_pays_the_same_people_once_and_replays_the_same_results(new_book, program, whom, places):

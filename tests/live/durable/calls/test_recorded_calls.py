@@ -1,6 +1,5 @@
 """A recorded call is not executed again, and no fallback follows if its result cannot be returned."""
 
-import asyncio
 from contextlib import suppress
 
 import pydantic
@@ -38,21 +37,6 @@ def clerk(name, bank, replay="unsafe"):
         return bank.charge("order")
 
     return Agent(name, model=ScriptedModel([ToolCall("pay", {}), "Paid."]), tools=[pay])
-
-
-@pytest.mark.rule("recorded-work-is-not-repeated")
-@pytest.mark.parametrize("at_once", [False, True])
-async def test_equal_calls_of_an_agent_with_unsafe_tools_are_one_run(book, at_once, recwarn):
-    bank = Bank()
-    agent = clerk("clerk", bank)
-
-    @workflow()
-    async def twice(run, _):
-        calls = [run.agent("pay", agent, "Pay.") for _ in range(2)]
-        return await asyncio.gather(*calls) if at_once else [await call for call in calls]
-
-    assert (await book.start(twice), bank.charged) == (["Paid."] * 2, ["order"])
-    assert recwarn.pop(AgentbookWarning)
 
 
 @pytest.mark.rule("recorded-work-is-not-repeated")
@@ -133,11 +117,16 @@ async def test_replayed_code_calls_an_unsafe_tool_only_in_a_step_or_a_compensati
 @pytest.mark.filterwarnings("error")
 async def test_no_fallback_follows_a_warning_that_a_filter_raises_in_place_of_a_result(book):
     bank = Bank()
-    with suppress(ConfigError):
+    async with book.run("cell") as run:
+        await run.step("card", lambda by: bank.charged.append(by), "card")
+
+    async def edited():
         async with book.run("cell") as run:
             try:
-                for _ in range(2):
-                    await run.step("card", bank.charge, "card")
+                await run.step("card", lambda by: bank.charged.append(by.upper()), "card")
             except AgentbookWarning:
                 await run.step("invoice", bank.charge, "invoice")
+
+    with pytest.raises(ConfigError):
+        await edited()
     assert bank.charged == ["card"]

@@ -18,7 +18,6 @@ from agentbook import (
     RunHalted,
     Task,
     UsageError,
-    handler,
     workflow,
 )
 from agentbook.base.errors import CancelSignal
@@ -57,25 +56,25 @@ def source_of(warning):
 
 
 @pytest.mark.rule("recorded-work-is-not-repeated")
-async def test_an_edited_safe_step_runs_again_once_and_under_the_same_key(new_book):
-    keys = []
+async def test_an_edited_safe_step_runs_again_once(new_book):
+    totals = []
 
-    def wrong(run):
-        return lambda: keys.append(run.key("total")) or 5
+    def wrong():
+        return totals.append(5) or 5
 
-    def right(run):
-        return lambda: keys.append(run.key("total")) or 6
+    def right():
+        return totals.append(6) or 6
 
     async def cell(book, total):
         async with book.run("report") as run:
-            return await run.step("total", total(run), replay="safe")
+            return await run.step("total", total, replay="safe")
 
     book = new_book()
     assert [await cell(book, total) for total in (wrong, right, right)] == [5, 6, 6]
     book.close()
     book = new_book()
     assert await cell(book, right) == 6
-    assert keys == [keys[0]] * 2
+    assert totals == [5, 6]
     assert [call.output for call in book.get("report").calls()] == [6]
 
 
@@ -127,51 +126,25 @@ async def test_calls_without_an_effect_do_not_keep_an_edited_step_from_running(b
 
 @pytest.mark.rule("recorded-work-is-not-repeated")
 @pytest.mark.parametrize("concurrently", [False, True])
-def test_an_equal_step_is_listed_once_and_warns_at_its_line_in_each_run(new_book, mailer, concurrently):
+def test_an_equal_step_that_has_received_the_first_result_is_listed_once(new_book, mailer, concurrently):
     @workflow()
     async def remind(run, _):
         if concurrently:
-            await asyncio.gather(run.step("mail", mailer.send, "ada"), run.step("mail", mailer.send, "ada"))  # here
+            await asyncio.gather(run.step("mail", mailer.send, "ada"), run.step("mail", mailer.send, "ada"))
         else:
             await run.step("mail", mailer.send, "ada")
-            await run.step("mail", mailer.send, "ada")  # here
+            await run.step("mail", mailer.send, "ada")
         await run.ask("done", "Done?")
 
     book = new_book(replay_waits=True)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("default")
-        for run_id in ("first", "second"):
-            caught.clear()
-            run = book.start(remind, run_id=run_id)
-            wait_until(lambda run=run: run.status == "waiting")
-            assert "repeat=True" in str(caught[0].message)
-            assert "# here" in source_of(caught[0])
-            run.answer("done", True)
-            run.wait()
-    assert calls_of(run) == [("mail", "completed"), ("mail", "skipped"), ("done", "completed")]
-    assert warning_of(run) == "mail: got the result of an equal step"
-    assert "got the result of an equal step" in str(run.timeline)
-
-
-def test_an_equal_step_in_a_later_turn_of_a_handler_is_reported(book, mailer):
-    @handler("clerk")
-    async def clerk(ctx):
-        run = await ctx.workflow()
-        await run.step("mail", mailer.send, "ada")
-        await (ctx.complete(None) if run.iteration else ctx.continue_(None))
-
-    with pytest.warns(AgentbookWarning, match="repeat=True"):
-        book.start(clerk, run_id="clerk").wait()
-    assert calls_of(book.get("clerk")) == [("mail", "completed"), ("mail", "skipped")]
-
-
-async def test_an_equal_step_of_a_cell_is_reported_when_its_block_ends(book, mailer):
-    async with book.run("cell") as run:
-        with pytest.warns(AgentbookWarning, match="repeat=True") as caught:
-            await asyncio.gather(*(run.step("mail", mailer.send, "ada") for _ in range(3)))
-    assert ["asyncio.gather" in source_of(warning) for warning in caught] == [True]
-    assert [status for _, status in calls_of(run.handle)] == ["completed", "skipped", "skipped"]
-    assert warning_of(run.handle) == "mail: got the result of an equal step"
+    run = book.start(remind)
+    wait_until(lambda: run.status == "halted")
+    run.override("renamed", "mail", "mail")
+    wait_until(lambda: run.status == "waiting")
+    run.answer("done", True)
+    run.wait()
+    print(run.timeline, warning_of(run), [c.source for c in run.calls()])
+    assert calls_of(run) == [("mail", "completed"), ("mail·2", "completed"), ("done", "completed")]
 
 
 @pytest.mark.rule("nothing-is-skipped-in-silence")

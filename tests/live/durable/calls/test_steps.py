@@ -88,8 +88,8 @@ async def test_a_step_is_recorded_once_across_turns_and_attempts(runs):
     assert await run.step("charge", runs.does("charge")) == "charge"
     await runs.journal.commit("continue", state=None)
     run = await runs.holder(iteration=1)
-    with pytest.warns(UserWarning, match="equal arguments"):
-        assert await run.step("charge", runs.does("charge")) == "charge"
+    with pytest.raises(StepMismatch, match="second time with equal arguments"):
+        await run.step("charge", runs.does("charge"))
     assert runs.starts == ["charge"]
 
 
@@ -450,11 +450,10 @@ async def test_a_step_whose_value_cannot_be_stored_never_runs_again(runs):
 
 async def test_a_large_value_of_an_earlier_turn_is_returned(runs):
     run = await runs.holder()
-    await run.step("fetch", runs.does("fetch", "x" * 1_000_000))
+    await run.step("fetch", runs.does("fetch", "x" * 1_000_000), once=runs.id)
     await runs.journal.commit("continue", state=None)
     run = await runs.holder(iteration=1)
-    with pytest.warns(UserWarning, match="equal arguments"):
-        assert await run.step("fetch", runs.does("fetch")) == "x" * 1_000_000
+    assert await run.step("fetch", runs.does("fetch"), once=runs.id) == "x" * 1_000_000
 
 
 @pytest.mark.parametrize("kind", ["lambda", "partial", "callable"])
@@ -502,15 +501,6 @@ async def test_two_functions_under_one_name_in_one_execution_are_rejected_and_na
     assert await run.step("fetch", fetch_order) == "order"
     with pytest.raises(ConfigError, match=r"'fetch' was called with .*fetch_order before, and now with .*fetch_in"):
         await run.step("fetch", fetch_invoice)
-
-
-@pytest.mark.rule("steps-are-identified-by-name-and-arguments")
-async def test_a_repeated_event_is_handled_once_with_a_warning(runs):
-    run = await runs.holder("pauses")
-    assert await run.step("one", functools.partial(lambda: 1)) == 1
-    with pytest.warns(UserWarning, match="'one' is recorded with equal arguments: its result is returned"):
-        assert await run.step("one", functools.partial(lambda: 1)) == 1
-    assert await runs.told("one") == ["start", "value"]
 
 
 @pytest.mark.rule("one-effect-per-key")
