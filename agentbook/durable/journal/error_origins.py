@@ -13,6 +13,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
+from operator import attrgetter
 from types import FrameType
 from typing import Any
 
@@ -107,6 +108,9 @@ def is_misfit(error: BaseException) -> bool:
 
 def follows_other_request(error: BaseException) -> bool:
     """Return whether a client has raised an error after its own retry, or after a redirect."""
+    with suppress(AttributeError, TypeError):  # only requests and httpx have these
+        if any(earlier.status_code in (302, 303) for earlier in attrgetter("response.history")(error)):
+            return True
     for frame in _frames(error):
         package = _package_in(frame)
         for (client, name), has_sent in _EARLIER_REQUESTS.items():

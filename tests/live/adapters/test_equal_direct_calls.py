@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 
-from agentbook import FunctionAgent, RunHalted, RunWaiting, StepMismatch, journaled, journaled_tools
+from agentbook import FunctionAgent, RunHalted, RunWaiting, StepMismatch, ToolError, journaled, journaled_tools
 
 pytestmark = [
     pytest.mark.rule("an-equal-step-halts"),
@@ -91,3 +91,24 @@ def test_a_retry_loop_needs_an_approval_after_a_call_in_doubt(book):
     with pytest.raises(RunWaiting, match="may have taken effect"):
         run.wait(until="pause")
     assert paid == [42]
+
+
+def test_a_block_names_the_command_that_repeats_a_call_in_doubt(book):
+    receipts = [{}, {"id": "r2"}]
+
+    def pay(order: int) -> str:
+        return receipts.pop(0)["id"]
+
+    (wrapped,) = journaled_tools([pay])
+
+    def cell():
+        with journaled("rent", book=book):
+            return wrapped(7)
+
+    with pytest.raises(KeyError):
+        cell()
+    with pytest.raises(ToolError, match="may have taken effect") as raised:
+        cell()
+    assert len(receipts) == 1
+    eval(raised.value.message.partition("If it has not: ")[2], {"book": book})
+    assert cell() == "r2"

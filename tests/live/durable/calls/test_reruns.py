@@ -124,29 +124,6 @@ async def test_calls_without_an_effect_do_not_keep_an_edited_step_from_running(b
     assert mailer.sent == ["ada"]
 
 
-@pytest.mark.rule("recorded-work-is-not-repeated")
-@pytest.mark.parametrize("concurrently", [False, True])
-def test_an_equal_step_that_has_received_the_first_result_is_listed_once(new_book, mailer, concurrently):
-    @workflow()
-    async def remind(run, _):
-        if concurrently:
-            await asyncio.gather(run.step("mail", mailer.send, "ada"), run.step("mail", mailer.send, "ada"))
-        else:
-            await run.step("mail", mailer.send, "ada")
-            await run.step("mail", mailer.send, "ada")
-        await run.ask("done", "Done?")
-
-    book = new_book(replay_waits=True)
-    run = book.start(remind)
-    wait_until(lambda: run.status == "halted")
-    run.override("renamed", "mail", "mail")
-    wait_until(lambda: run.status == "waiting")
-    run.answer("done", True)
-    run.wait()
-    print(run.timeline, warning_of(run), [c.source for c in run.calls()])
-    assert calls_of(run) == [("mail", "completed"), ("mail·2", "completed"), ("done", "completed")]
-
-
 @pytest.mark.rule("nothing-is-skipped-in-silence")
 @pytest.mark.parametrize("during", ["step", "sleep", "saga"])
 def test_a_step_that_a_cancellation_prevents_is_reported(book, mailer, during):

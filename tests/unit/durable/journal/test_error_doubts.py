@@ -244,6 +244,20 @@ def test_a_refused_connection_after_an_earlier_request_is_unknown(answering_once
     assert verdict(client, answering_once(status)) == "unknown"
 
 
+@pytest.mark.parametrize(("first", "last", "expected"), [(500, 400, "other"), (429, 429, "known"), (400, 400, "known")])
+def test_a_rejected_retry_may_follow_the_effect(first, last, expected):
+    statuses = [first, last]
+    transport = httpx2.MockTransport(lambda _: httpx2.Response(statuses.pop(0), headers={"Retry-After-Ms": "1"}))
+    client = openai.OpenAI(api_key="made-up", max_retries=1, http_client=httpx2.Client(transport=transport))
+    assert verdict(functools.partial(client.post, "/batches", cast_to=object)) == expected
+
+
+def test_a_missing_page_after_a_redirect_is_in_doubt():
+    responses = [httpx2.Response(303, headers={"Location": "/receipt"}), httpx2.Response(404)]
+    client = httpx2.Client(transport=httpx2.MockTransport(lambda _: responses.pop(0)), follow_redirects=True)
+    assert verdict(lambda: client.post("https://bank.example/pay").raise_for_status()) == "other"
+
+
 # Databases. No driver of a database server is installed, so these classes have the names that the DB-API prescribes.
 
 
