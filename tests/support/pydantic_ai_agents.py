@@ -56,6 +56,10 @@ class Shop:
         return (await self.agent.run(prompt, capabilities=[durable or Durable("order")], **options)).output
 
 
+async def no_receipt():
+    raise KeyError("receipt")
+
+
 class Gate:
     """Holds its caller until it is opened."""
 

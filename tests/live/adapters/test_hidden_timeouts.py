@@ -100,8 +100,10 @@ async def test_an_output_function_is_not_repeated_because_a_validator_rejects_it
 
 @pytest.mark.rule("at-most-once")
 @pytest.mark.parametrize("behavior", ["retry", "failed", "error"])
-@pytest.mark.parametrize("error", [TimeoutError("the bank timed out"), TimeoutError(), ToolError("no such card")])
-async def test_an_mcp_error_that_names_a_timeout_or_masks_its_cause_leaves_the_outcome_unknown(book, behavior, error):
+@pytest.mark.parametrize(
+    "error", [TimeoutError("the bank timed out"), TimeoutError(), KeyError("id"), ToolError("no such card")]
+)
+async def test_an_mcp_error_that_names_a_timeout_or_a_crash_leaves_the_outcome_unknown(book, behavior, error):
     bank, started = FastMCP("bank"), []
 
     @bank.tool
@@ -115,4 +117,4 @@ async def test_an_mcp_error_that_names_a_timeout_or_masks_its_cause_leaves_the_o
     for _ in range(2):
         with suppress(ToolError):
             await run_refusing(shop)
-    assert (len(started) == 1) == isinstance(error, TimeoutError)
+    assert len(started) == (2 if isinstance(error, ToolError) else 1)

@@ -16,7 +16,7 @@ from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.toolsets import CombinedToolset, DynamicToolset
 from support.pydantic_ai_agents import Shop, no_answer, pending
 
-from agentbook import ConfigError, Durable, ResumeHalt, journaled, journaled_tools
+from agentbook import ConfigError, Durable, ResumeHalt, ToolError, journaled, journaled_tools
 
 pytestmark = [pytest.mark.anyio, pytest.mark.filterwarnings("ignore:.*model request was recorded")]
 
@@ -78,7 +78,7 @@ async def test_a_wrapped_tool_is_refused_outside_of_its_block_and_inside_itself(
     with suppress(ConfigError):
         async with book.run("cell") as run:
             await run.step("pay", wrapped, 4)
-    with suppress(ConfigError):
+    with pytest.raises(ToolError, match="its effect key cannot be checked here"):
         async with journaled("r"):
             await wrapped(1)
     assert paid == [1]

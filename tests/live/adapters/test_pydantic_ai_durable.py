@@ -37,7 +37,7 @@ from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel
 from pydantic_ai.toolsets import AbstractToolset
 from support.deadlines import DEADLINE, NEVER
-from support.pydantic_ai_agents import Gate, Shop, no_answer, pending
+from support.pydantic_ai_agents import Gate, Shop, no_answer, no_receipt, pending
 from support.reasons import raises_reason
 
 from agentbook import (
@@ -128,10 +128,6 @@ async def test_a_new_try_runs_the_failed_tool_but_not_the_model_that_another_has
         await shop.run(durable=Durable("order", replay="safe"))
     assert await shop.run() == "go, paid"
     assert (down.count(1), shop.asked) == (1, [0, 1])
-
-
-async def no_receipt():
-    raise KeyError("receipt")
 
 
 async def test_an_unsafe_tool_that_raised_is_told_to_the_model_by_the_next_call_and_not_started_again(book):

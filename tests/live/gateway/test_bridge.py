@@ -711,7 +711,7 @@ def test_a_duplicate_sleeps_without_its_worker_and_takes_the_key_of_a_failed_cal
         (started,) = owner.put("calls/0/tools", calls)
         clock.advance(timedelta(minutes=5))
         assert second.start().once("PUT", "calls/0/tools", calls) == (409, "waiting")
-        owner.put("calls/0/result", {"error": ERROR})
+        owner.put("calls/0/result", {"error": {**ERROR, "failed": True}})
         wait_until(lambda: second.run.status == "waiting")
         clock.advance(timedelta(minutes=2))
         assert second.take().put("calls/0/tools", calls) == [started]
