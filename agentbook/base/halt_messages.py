@@ -108,7 +108,7 @@ def describe_unknown(name: str, cause: str, known: Known | None) -> str:
 
 def how_to_declare(error_type: str) -> str:
     """Say how an error becomes a known failure, as a clause."""
-    return f"if this error always means that nothing has happened, declare failed_on={error_type} for later calls"
+    return f"if every {error_type} means that nothing has happened, declare failed_on={error_type} for later calls"
 
 
 def how_to_resolve(run: str, subject: str, key: str, known: Known | None) -> str:

@@ -30,7 +30,7 @@ _Caller = Literal["same", "other", "lost", "unknown"]
 
 
 @dataclass(frozen=True)
-class _Request:
+class _CellExecution:
     """One execution of a cell. All fields are empty in a script.
 
     Attributes:
@@ -45,7 +45,7 @@ class _Request:
     deleted: frozenset[str]
 
     @classmethod
-    def executing(cls) -> _Request:
+    def executing(cls) -> _CellExecution:
         request = kernel_request()
         header = request.get("header", {})
         source = normalized(request.get("content", {}).get("code", ""))
@@ -61,7 +61,7 @@ class ExecutingBlock:
     def __init__(self, origin: Origin | None) -> None:
         frame = _entering_frame()
         code = frame.f_code
-        self._request = _Request.executing()
+        self._request = _CellExecution.executing()
         self._stack = _stack_of(frame)
         self._code = code
         self._is_in_shell = ipython_shell() is not None
@@ -124,7 +124,7 @@ class ExecutingBlock:
             return "edited" if is_same_place or earlier.caller != now.caller else "other"
         return "same"
 
-    def _caller_of(self, earlier: BlockSite, seen: _Request | None) -> _Caller:
+    def _caller_of(self, earlier: BlockSite, seen: _CellExecution | None) -> _Caller:
         """Return whether the executing script or cell is the one that has executed an earlier block."""
         if not _is_same_file(earlier.program, self._program):
             return "other"

@@ -14,7 +14,7 @@ def short_digest(text: str) -> str:
     return text_token(text)[:12]
 
 
-class Source:
+class BlockSource:
     """A parsed file or cell.
 
     Attributes:
@@ -57,25 +57,25 @@ class Source:
 
 
 @functools.lru_cache(maxsize=256)
-def parsed(text: str) -> Source:
+def parsed(text: str) -> BlockSource:
     """Parse a file or a cell. One that is not plain Python has no statements."""
     try:
-        return Source(ast.parse(text))
+        return BlockSource(ast.parse(text))
     except (SyntaxError, ValueError):
         return _opaque(text)
 
 
-def _opaque(text: str) -> Source:
-    return Source(ast.Module([ast.Expr(ast.Constant(text))], []))
+def _opaque(text: str) -> BlockSource:
+    return BlockSource(ast.Module([ast.Expr(ast.Constant(text))], []))
 
 
-def source_of(code: CodeType) -> Source:
+def source_of(code: CodeType) -> BlockSource:
     """Return the source of a function, as it was when it was first asked for. The file may be edited while it runs."""
     return _source_of(code.co_filename, code)
 
 
 @functools.lru_cache(maxsize=1024)
-def _source_of(file: str, code: CodeType) -> Source:
+def _source_of(file: str, code: CodeType) -> BlockSource:
     """Code objects compare equal without their files, so the cache needs both."""
     linecache.checkcache(file)
     text = "".join(linecache.getlines(file))

@@ -138,7 +138,8 @@ async function turn(task, { model, name: modelName, tools = {} }, ask, say, sign
       if (tool.replay === "safe") return { error: described(error) };
       if (tool.failed_on?.(error) || (isRejected(error) && !isLost(error)))
         return { error: { ...described(error), failed: true } };
-      if (!isLost(error) && (tool.on_unknown !== "halt" || error instanceof ToolError)) return { error: described(error) };
+      if (!isLost(error) && (tool.on_unknown !== "halt" || error instanceof ToolError))
+        return { error: described(error) };
       return tool.on_unknown === "halt" ? null : { interrupted: { cause: String(error) } };
     }
   }

@@ -7,7 +7,7 @@ from lint.repository import LINK, found, headings, texts
 PAGE = "docs/concepts/guarantees.md"
 RULE = re.compile(r"<!-- rule: (\S+) -->")
 EXECUTED = re.compile("#> |```ipython")
-MARKER = re.compile(r"^(?: *@|pytestmark = .*)pytest\.mark\.rule\(([^)]*)\)", re.MULTILINE)
+MARKER = re.compile(r"pytest\.mark\.rule\(([^)]*)\)")
 
 
 def guarantees():

@@ -549,3 +549,18 @@ def test_a_raise_in_a_tools_package_lets_the_model_call_again(book, own_shop, pl
     if [item.kind for item in pending_in(run)] == ["error"]:  # the error has left Pydantic AI's run
         run.resume()
     assert (pending_in(run), own_shop.payments.calls) == ([], ["rent", "rent"])
+
+
+def test_a_step_in_doubt_stays_pending_after_its_saga_has_rolled_back(book, bank):
+    @workflow()
+    async def trip(run, _):
+        async with run.saga() as saga:
+            await saga.do("pay", bank.pay, undo=lambda: bank.do("undo pay"))
+
+    run = book.start(trip)
+    with pytest.raises(SagaAborted):
+        run.wait()
+    assert "may have taken effect" in run.chat._repr_mimebundle_()["text/html"]
+    (item,) = book.pending()
+    run.resolve(item.subject, did_not_happen=True)
+    assert list(book.pending()) == []

@@ -238,3 +238,14 @@ async def test_a_block_cannot_catch_its_way_past_a_call_in_doubt(book, done):
     with pytest.raises(ResumeHalt):
         await in_block(book, checkout)
     assert done == ["pay"]
+
+
+async def test_repeat_on_the_second_call_alone_executes_it(book, act, done):
+    async def cell(**options):
+        async with book.run("mails") as run:
+            return [await run.step("mail", act, "ada"), await run.step("mail", act, "ada", **options)]
+
+    with pytest.raises(StepMismatch):
+        await cell()
+    assert [await cell(repeat=True), await cell(repeat=True)] == [[1, 2]] * 2
+    assert done == ["ada", "ada"]

@@ -71,7 +71,7 @@ async def test_the_journal_shows_which_step_halts_the_run(runs):
     fold = await read_fold(runs.step.connection, runs.id, "agent", None, FoldCache())
     first, second = open_halts(fold)
     assert (first.run, first.subject, first.name) == (runs.id, runs.key("charge"), "charge")
-    assert first.cause.startswith("EOFError: the bank hung up · if this error")
+    assert first.cause.startswith("EOFError: the bank hung up · if every EOFError")
     assert first.attempted_at == (await runs.step.records())[1].at
     assert second.name == "mail"
 
