@@ -31,6 +31,13 @@ const errors = {
   killed: Object.assign(new Error("Command failed: curl"), { killed: true, signal: "SIGTERM" }),
   declined: new Error("payment failed", { cause: Object.assign(new Error("no funds"), { status: 402 }) }),
 };
+const answers = {
+  typo: { run: async () => undefined.id },
+  rejected: { run: () => Promise.reject(Object.assign(new Error("no funds"), { status: 402 })) },
+  declared: { run: async () => undefined.id, failed_on: (error) => error instanceof TypeError },
+};
+const insisting = async ({ messages: [first, ...others] }) =>
+  others.length < 4 ? { tool_calls: [{ id: `${others.length}`, name: first.content }] } : { text: "tried twice" };
 const failing = Object.entries(errors).map(([name, error]) => [name, { run: () => Promise.reject(error) }]);
 const calling = async ({ messages: [first, , result] }) =>
   result ? { text: JSON.stringify(result) } : { tool_calls: [{ id: "1", name: first.content }] };
@@ -41,6 +48,7 @@ work({ url: process.env.GATEWAY, token: process.env.TOKEN, agents: {
   echo: { model: async ({ messages }) => ({ text: messages.flatMap((each) => each.content ?? []).join() }) },
   flaky: { model: async () => { if (!asked++) throw new Error("no key"); return { text: "mended" }; } },
   keyed: { model: paying, tools: { pay: { once: ({ order }) => order, run: async () => ++paid } } },
+  insisting: { model: insisting, tools: answers },
   client: { model: calling, tools: Object.fromEntries(failing) },
   bank: { model: calling, tools: { pay: { run }, wire: { run, on_unknown: "halt" }, find: { run, replay: "safe" } } },
 } });
@@ -122,6 +130,16 @@ def test_a_time_out_leaves_an_unsafe_call_in_doubt(remote):
 )
 def test_a_lost_connection_anywhere_in_an_errors_chain_leaves_the_outcome_unknown(remote, tool):
     assert ('"interrupted"' in remote.start("client", tool).wait()) == (tool != "declined")
+
+
+@pytest.mark.rule("an-error-repeats-no-effect")
+@pytest.mark.parametrize(
+    ("tool", "status"), [("typo", "waiting"), ("rejected", "completed"), ("declared", "completed")]
+)
+def test_a_model_repeats_a_call_unasked_only_after_a_known_failure(remote, tool, status):
+    run = remote.start("insisting", tool)
+    wait_until(lambda: run.status in ("waiting", "completed"))
+    assert run.status == status
 
 
 def test_poll_for_several_agents_releases_extra_tasks(gateway):
