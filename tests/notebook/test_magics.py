@@ -154,7 +154,7 @@ def test_step_error_shows_only_user_frames_and_tb_shows_all(kernel, kind):
     (text,) = kernel.execute(code).errors
     assert "----> 5     await run.step('convert', convert, {})" in text
     assert "----> 2     return order['cents']" in text
-    assert text.splitlines()[-3:] == ["… inside agentbook (%tb shows all frames)", "", "KeyError: 'cents'"]
+    assert "… inside agentbook (%tb shows all frames)\n\nKeyError: 'cents'\nStep 'convert' may have" in text
     assert "agentbook/" not in text
     (text,) = kernel.execute("%tb").errors
     assert "agentbook/" in text

@@ -113,13 +113,13 @@ def test_a_read_runs_again_after_its_global_has_changed(notebook):
     assert notebook["value"] == 30
 
 
-def test_a_corrected_read_runs_again_under_the_same_idempotency_key(notebook):
+def test_an_edited_step_that_has_read_its_idempotency_key_keeps_its_result(notebook):
     notebook.execute("def clean(x): return [x - 1, run.key('clean')]")
     notebook.block(CLEAN)
-    _, key = notebook["value"]
+    first = notebook["value"]
     notebook.execute("def clean(x): return [x + 1, run.key('clean')]")
-    notebook.block(CLEAN)
-    assert notebook["value"] == [11, key]
+    assert "recorded with other code" in notebook.block(CLEAN)
+    assert notebook["value"] == first
 
 
 def test_a_corrected_read_that_an_effect_followed_keeps_its_result_and_warns(notebook):
@@ -192,8 +192,6 @@ def test_a_step_that_is_added_to_a_completed_run_is_refused(notebook):
     assert notebook["effects"] == ["pay"]
 
 
-def test_an_equal_unsafe_step_warns_at_the_users_line(notebook):
-    output = notebook.block(PAY, f"{PAY}  # again")
-    assert "repeat=True" in output
-    assert "# again" in output
+def test_an_equal_unsafe_step_halts_its_block(notebook):
+    assert "repeat=True" in notebook.block(PAY, PAY)
     assert notebook["effects"] == ["pay"]
