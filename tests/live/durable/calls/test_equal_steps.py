@@ -19,6 +19,8 @@ from agentbook import (
     tool,
     workflow,
 )
+from agentbook.base.errors import JournalError
+from agentbook.durable.journal.workflow_records import NamedRecords
 
 pytestmark = [pytest.mark.rule("an-equal-step-halts"), pytest.mark.anyio]
 
@@ -249,3 +251,28 @@ async def test_repeat_on_the_second_call_alone_executes_it(book, act, done):
         await cell()
     assert [await cell(repeat=True), await cell(repeat=True)] == [[1, 2]] * 2
     assert done == ["ada", "ada"]
+
+
+@pytest.mark.parametrize("is_doubtful", [False, True])
+async def test_a_crash_while_a_call_takes_the_first_result_does_not_execute_it(book, done, monkeypatch, is_doubtful):
+    def pay() -> int:
+        done.append("pay")
+        return {}["id"] if is_doubtful else 7
+
+    async def twice(run):
+        with suppress(KeyError):
+            await run.step("pay", pay)
+        return await run.step("pay", pay)
+
+    async def die(*_):
+        raise JournalError("the process has died")
+
+    with pytest.raises((StepMismatch, ResumeHalt)):
+        await in_block(book, twice)
+    (run,) = (book.get(listed.id) for listed in book.runs())
+    run.resolve("pay", value=7) if is_doubtful else run.override("renamed", "pay", "pay")
+    with monkeypatch.context() as patch:
+        patch.setattr(NamedRecords, "store_value", die)
+        with pytest.raises(JournalError, match="died"):
+            await in_block(book, twice)
+    assert (await in_block(book, twice), done) == (7, ["pay"])
