@@ -25,9 +25,6 @@ PLACES = {
 }  # fmt: skip
 """Where a process dies, and at the how-many-eth time at the latest."""
 
-REPEATED_AFTER_WAIT = "has already run with equal arguments, before a sleep or a question"
-"""A program that retries a block with a finished unsafe step and a wait is refused, and stays halted."""
-
 
 def expected(program):
     """What a program comes to where nothing ever dies: what it returns, and which steps do something: each once."""
@@ -57,7 +54,6 @@ def test_programs_whose_processes_are_killed_everywhere_end_as_if_nothing_had_ha
             book.core.service.call(book._starter.create, first_snapshot(made_up, run, program, book=book.core.id))
 
         struck = 0
-        refused = set()
 
         def goes_on():
             return any(book.runs(each, limit=1) for each in ("running", "waiting", "halted"))
@@ -71,22 +67,22 @@ def test_programs_whose_processes_are_killed_everywhere_end_as_if_nothing_had_ha
             ) as child:
                 while child.wait_changed(0.2) == "running" and goes_on():
                     for each in book.pending():
-                        if each.mismatch is not None:
+                        if each.mismatch is not None and each.mismatch.equal:
+                            # A program that retries a block calls its finished steps again.
+                            with suppress(OperationRejected):  # it has this answer already
+                                book.get(each.run).override("renamed", each.mismatch.recorded, each.mismatch.attempted)
+                        elif each.mismatch is not None:
                             # Only programs that wait give up unsafe steps, and only that may halt a run.
                             assert (each.mismatch.abandoned, int(each.run[1:]) % 2) == (True, 1), programs[each.run]
                             with suppress(OperationRejected):  # it has this ruling already
                                 book.get(each.run).override("added", each.mismatch.attempted)
-                        elif REPEATED_AFTER_WAIT in (each.cause or ""):
-                            assert int(each.run[1:]) % 2, programs[each.run]
-                            refused.add(each.run)
-                            book.get(each.run).cancel()
                         elif each.subject != "gift" and "None" not in (each.prompt or ""):
                             with suppress(AgentbookError):  # it has this answer already, or has given up
                                 book.get(each.run).answer(each.subject, True)
         print(f"{struck} processes")
         done = Ledger(tmp_path / "ledger").starts()
         for number, (run, program) in enumerate(programs.items()):
-            said = None if run in refused else book.get(run).wait()
+            said = book.get(run).wait()
             did = {name: count for (name, of), count in done.items() if of == run}
             if number % 2:  # what comes first is another thing each time
                 assert all(count == 1 for count in did.values()), f"{run}: {program}"
