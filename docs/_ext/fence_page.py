@@ -30,6 +30,8 @@ PYODIDE_NOTICE = "Pyodide is unmodified, and licensed under MPL-2.0. Its source 
 # `crashlab` has no __init__.py here, because that file imports the engine.
 GRADER = [
     "agentbook/__init__.py",
+    "agentbook/adapters/__init__.py",
+    "agentbook/adapters/plain_pydantic_ai.py",
     "agentbook/base/*.py",
     "agentbook/crashlab/tutorial/fence*.py",
     "agentbook/views/*.py",
