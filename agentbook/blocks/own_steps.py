@@ -91,7 +91,7 @@ class OwnSteps:
         if step.effect_key is not None and step.effect_key.key in self._keys:
             return False  # the block has received its result under another name
         if call.attached and not earlier.site.statement:
-            return False  # a model chooses its tools anew
+            return False  # a model may choose other tools in each execution
 
         has_equal_arguments = step.args == call.digest
         match self._relation(earlier, site):

@@ -12,6 +12,7 @@ An edit changes a block's text, so a block is identified by what surrounds it. T
 from __future__ import annotations
 
 import sys
+import traceback
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -210,20 +211,12 @@ def _package_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
-def _frames_from(frame: FrameType | None) -> list[FrameType]:
-    frames: list[FrameType] = []
-    while frame is not None:
-        frames.append(frame)
-        frame = frame.f_back
-    return frames
-
-
 def _stack_of(frame: FrameType) -> list[tuple[CodeType, int]]:
-    return [(caller.f_code, caller.f_lineno) for caller in _frames_from(frame)]
+    return [(caller.f_code, line) for caller, line in traceback.walk_stack(frame)]
 
 
 def _script_of(frame: FrameType) -> CodeType:
     """Return the code of the script that is running. A thread's stack may lack it, and then has only the block's."""
-    modules = (caller for caller in _frames_from(frame) if caller.f_code.co_name == "<module>")
+    modules = (caller for caller, _ in traceback.walk_stack(frame) if caller.f_code.co_name == "<module>")
     scripts = (caller for caller in modules if caller.f_globals.get("__name__") == "__main__")
     return next(scripts, frame).f_code

@@ -6,7 +6,7 @@ not only those that returned:
 | the call | status |
 |---|---|
 | failed, did not start, or did not happen | ``skip`` |
-| has raised an error that may have followed its effect | ``doubtful``: the rollback goes on, and reports it |
+| has raised an error that may have followed its effect | ``doubtful``: the rollback continues, and reports it |
 | has a compensation, but an interceptor supplied its result | ``undo``, which is only recorded, and then ``skip`` |
 | has an unknown outcome | ``unknown``: the rollback halts until the user resolves it |
 | completed, and has a compensation | ``undo``, or ``done`` once the compensation has run |

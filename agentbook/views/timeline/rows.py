@@ -163,6 +163,8 @@ def _notes(call: Call, *, is_folded: bool) -> Iterator[Mark]:
             place = place_in_user_code(event.error)
             if place:
                 yield Mark(sentence(place, 200))
+            if getattr(record, "doubt", None):
+                yield Mark(words.IN_DOUBT, "bad")
         elif isinstance(record, Answer):
             yield from map(Mark, filter(None, [_answered(record)]))
         elif isinstance(record, QuestionClosed):

@@ -3,7 +3,7 @@
 - **A step that has read its idempotency key** is safe only under that key. With other arguments it would get another
   key, and the service would pay again.
 - **A step that cleans up after an error**, in ``finally`` or at the exit of ``async with``, may undo an earlier step.
-  A retry would replay that step's result, and go on without the seat that it had reserved.
+  A retry would replay that step's result, and continue without the seat that it had reserved.
 
 Their outcomes have ``is_effect``, so that changed code must match them as it matches an unsafe step.
 """

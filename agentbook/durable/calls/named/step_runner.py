@@ -334,7 +334,7 @@ class StepRunner:
             if mismatch.equal:
                 await equal_steps.keep_refusal_newest(self._journal.writer, mismatch.recorded)
             if mismatch.equal and execution_of(caller).order.block_loop is not None:
-                # A loop would catch an exception, and go on without its remaining items. The block raises `mismatch`.
+                # A loop would catch an exception, and skip its remaining items. The block raises `mismatch`.
                 raise HaltSignal(self._place.run, str(mismatch), mismatch=Mismatch.of(mismatch))
             raise mismatch
         after = execution_of(caller).errors.observed() if mismatch.abandoned else []

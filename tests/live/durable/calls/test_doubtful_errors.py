@@ -561,6 +561,7 @@ def test_a_step_in_doubt_stays_pending_after_its_saga_has_rolled_back(book, bank
     with pytest.raises(SagaAborted):
         run.wait()
     assert "may have taken effect" in run.chat._repr_mimebundle_()["text/html"]
+    assert "may have taken effect" in str(run.timeline)
     (item,) = book.pending()
     run.resolve(item.subject, did_not_happen=True)
     assert list(book.pending()) == []
