@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 
 from agentbook.blocks.own_steps import OwnSteps
+from agentbook.durable.calls.named.step_tasks import InFlightStep
 from agentbook.durable.calls.replay.replay_catch_up import StepLike, UnmatchedCalls
 from agentbook.durable.calls.step_identity import identity
 from agentbook.durable.journal.fold import Facts, Fold, NamedStep
@@ -25,19 +26,32 @@ class UnmatchedInBlock(UnmatchedCalls):
 
     Attributes:
         own: set for a `book.run` block. `book.once` and `journaled` have no steps that the user writes in a block.
+        left_running: the safe steps that an interrupted block has left running, which have no record yet.
     """
 
     def __init__(self, facts: Facts, steps: Mapping[str, NamedStep], turn: int) -> None:
         super().__init__(facts, steps, turn)
         self.own: OwnSteps | None = None
+        self.left_running: dict[str, InFlightStep] = {}
         self._unknown = [name for name in self._started if steps[name].outcome_unknown]
         self._matched: set[str | None] = set()
         self._index: _BlockIndex | None = None
 
     def match(self, name: str) -> None:
         super().match(name)
+        self.left_running.pop(name, None)
         if self._started:
             self._matched.add(name)
+
+    def note_ended(self, facts: Facts) -> None:
+        """Count the steps of `left_running` that have ended as effects."""
+        ended = [name for name, running in self.left_running.items() if running.outcome is not None]
+        for name in ended:
+            del self.left_running[name]
+            start = facts.steps[name].effect_start if name in facts.steps else None
+            if start is not None:
+                self._started[name] = start
+                self._index = None
 
     def was_unsafe(self, facts: Facts, call: StepLike) -> bool:
         return False  # the user has just declared that very step safe

@@ -6,6 +6,9 @@
 Nothing relates these two calls but their block. So an edited block must catch up with its own steps before a new unsafe
 step starts, as a workflow must. Items are the exception: a statement that calls one function for each customer has not
 dropped the customers of an earlier execution.
+
+The block also tells a rerun from a second call. If three cells lock, unlock and lock a door, the third must not get the
+result of the first.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from contextvars import ContextVar
 from types import CodeType
 from typing import NamedTuple, Protocol
 
-from agentbook.durable.calls.replay.replay_catch_up import StepLike
+from agentbook.durable.calls.replay.replay_catch_up import StepLike, may_have_effect
 from agentbook.durable.calls.step_identity import identity
 from agentbook.durable.journal.fold import Facts, NamedStep
 from agentbook.durable.journal.records import BlockRelation, BlockSite
@@ -29,6 +32,7 @@ class Block(Protocol):
 
     def site(self, code: CodeType | None, line: int, function: str) -> BlockSite: ...
     def relation(self, earlier: BlockSite, now: BlockSite, seen: object) -> BlockRelation: ...
+    def contains(self, statement: str) -> bool: ...
 
 
 class SeenStep(NamedTuple):
@@ -41,10 +45,11 @@ class SeenStep(NamedTuple):
 class OwnSteps:
     """Relates the calls of one execution of a block to the steps that earlier blocks have recorded."""
 
-    def __init__(self, block: Block, seen: dict[str, SeenStep]) -> None:
-        """`seen` is shared by all blocks of a claim, and has their steps by name."""
+    def __init__(self, block: Block, seen: dict[str, SeenStep], owners: dict[str, SeenStep]) -> None:
+        """All blocks of a claim share `seen`, with each step's latest call, and `owners`, with its own block's."""
         self._block = block
         self._seen = seen
+        self._owners = owners
         self._sites: dict[str, BlockSite] = {}
         self._calls: set[tuple[str, str]] = set()
         self._keys: set[str] = set()
@@ -53,8 +58,7 @@ class OwnSteps:
 
     def note(self, facts: Facts, call: StepLike) -> BlockSite:
         """Note a call that has been matched, and return its site."""
-        code, line = (None, 0) if call.attached else calling_line.get()
-        site = self._block.site(code, line, identity(call.function))
+        site = self._site_of(call)
         step = facts.steps.get(call.name)
         earlier = self._latest(step) if step else None
         if earlier is not None:
@@ -64,7 +68,51 @@ class OwnSteps:
         self._calls.add(_call_at(site))
         self._sites[call.name] = site
         self._seen[call.name] = SeenStep(site, self._block)
+        if step is None or not self._is_foreign(step, site):
+            self._owners[call.name] = self._seen[call.name]
         return site
+
+    def is_overtaken(self, facts: Facts, call: StepLike, name: str) -> bool:
+        """Return whether an equal step is another block's, and an effect that this block lacks may have undone it.
+
+        A copy of a cell has all of its effects, and so has a cell that repeats the cells above it and adds a step.
+        """
+        step = facts.steps.get(name)
+        if step is None or step.marker is None or step.marker.block is None or step.final_record is None:
+            return False
+        site = self._site_of(call)
+        if not self._is_foreign(step, site):
+            return False
+        first = step.marker.block
+        later = (other for other in facts.steps.values() if other.first_record.seq > step.first_record.seq)
+        for other in sorted(later, key=lambda other: other.first_record.seq):
+            record = other.first_record
+            if record.block is None:
+                continue
+            if not self._is_foreign(other, site):
+                return False  # this block has run before, and the rest has followed it
+            if may_have_effect(facts, record.name) and not self._repeats(record.block, first, site):
+                return True
+        return False
+
+    def _repeats(self, effect: BlockSite, first: BlockSite, site: BlockSite) -> bool:
+        """Return whether this block, which calls the step of `first` again, also stands for a later effect."""
+        is_of_first_block = (effect.caller, effect.text) == (first.caller, first.text)
+        if is_of_first_block and (first.caller == site.caller or effect.statement == first.statement):
+            return True  # a script enters its run again, or one statement has started both steps
+        if effect.text == site.text:
+            return effect.caller in (first.caller, site.caller)
+        return self._block.contains(effect.statement)
+
+    def _is_foreign(self, step: NamedStep, site: BlockSite) -> bool:
+        record = step.first_record
+        if record.block is None:
+            return False
+        return self._relation(self._owners.get(record.name) or SeenStep(record.block, None), site) == "other"
+
+    def _site_of(self, call: StepLike) -> BlockSite:
+        code, line = (None, 0) if call.attached else calling_line.get()
+        return self._block.site(code, line, identity(call.function))
 
     def function_of(self, call: StepLike) -> str:
         """Return the `BlockSite.function` of a call that has been matched."""

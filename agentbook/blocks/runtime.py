@@ -27,7 +27,7 @@ from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.replay.code_execution import CancelledCall, CodeExecution, execution_behind, execution_of
 from agentbook.durable.calls.replay.code_tasks import CodeTask
 from agentbook.durable.calls.run_services import RunServices
-from agentbook.durable.calls.step_identity import ARGUMENT
+from agentbook.durable.calls.step_identity import ARGUMENT, identity
 from agentbook.durable.calls.tool_call_types import SubmittedAnswer
 from agentbook.durable.journal.fold import Facts, NamedStep
 from agentbook.durable.journal.records import Observed, Overrun, Question, Replay, StepRuling, StepValue, Timer
@@ -139,6 +139,31 @@ class _BlockRunner(StepRunner):
 
 
 class _BlockSteps(Steps):
+    @override
+    async def run(self, call: StepCall) -> StepOutcome:
+        unmatched = cast("UnmatchedInBlock", execution_behind(call).unmatched)
+        if unmatched.left_running and not (call.policy.read_only or call.name in self.in_flight):
+            await self._outlast(call, list(unmatched.left_running.values()))
+            unmatched.note_ended(self.facts)
+        return await super().run(call)
+
+    async def _outlast(self, call: StepCall, left: Sequence[InFlightStep]) -> None:
+        """Keep a step that the stop button has left running, and its edited version, from both using a key."""
+        work = call.digest, identity(call.function)
+        for running in left:
+            earlier = running.step
+            is_alike = earlier.asked == call.asked or (earlier.digest, identity(earlier.function)) == work
+            if running.outcome is not None or not is_alike or call.name in self.facts.steps:
+                continue
+            if self.safe_effects.counts(earlier):
+                execution_behind(call).warn(
+                    f"Step {call.asked!r} waits for the interrupted step {earlier.name!r}, which is still running with "
+                    "another idempotency key."
+                )
+                await running.wait_ended()
+            else:
+                self.safe_effects.deny_key(running.name)
+
     async def settle_overrides(self) -> None:
         await self.writer.flush()  # `_limit_overrides` of the previous block may still be writing
 
@@ -163,6 +188,15 @@ class _BlockMatcher(StepMatcher):
         if own is None or call.role not in (None, "tool"):
             return call
         return call.with_metadata(block=own.note(self._named.facts, call))
+
+    @override
+    def _is_taken(self, call: StepCall, name: str, execution: CodeExecution) -> bool:
+        own = cast("UnmatchedInBlock", execution.unmatched).own
+        is_open = execution.since > 0  # a run that has ended can take no answer, and no new call
+        if own is not None and is_open and own.is_overtaken(self._named.facts, call, name):
+            execution.unmatched.match(name)  # so that the user is asked about an equal call, and not about an edit
+            return True
+        return super()._is_taken(call, name, execution)
 
     @override
     def _intent_fields(self, call: StepCall, name: str, function: str, execution: CodeExecution) -> dict[str, object]:
@@ -199,6 +233,7 @@ class BlockRuntime(WorkflowRuntime):
         super().__init__(journal, replace(services, with_globals=True, shows_output=True))
         self._blocks: list[CodeExecution] = []
         self._seen: dict[str, SeenStep] = {}
+        self._owners: dict[str, SeenStep] = {}
 
     @override
     def _join_turn(self) -> None:
@@ -254,8 +289,11 @@ class BlockRuntime(WorkflowRuntime):
         else:
             since = writer.fold.upto
         execution = CodeExecution(writer, self.services, self.unmatched_class, since=since)
+        unmatched = cast("UnmatchedInBlock", execution.unmatched)
+        left = (each for each in self.steps.in_flight.values() if not each.callers)
+        unmatched.left_running = {each.name: each for each in left if each.step.may_be_safe_effect}
         if code is not None:
-            cast("UnmatchedInBlock", execution.unmatched).own = OwnSteps(code, self._seen)
+            unmatched.own = OwnSteps(code, self._seen, self._owners)
         running.append(execution)
         execution.run = self
         return execution

@@ -65,9 +65,10 @@ class ExecutingBlock:
         self._request = _CellExecution.executing()
         self._stack = _stack_of(frame)
         self._code = code
+        self._line = frame.f_lineno
         self._is_in_shell = ipython_shell() is not None
         self._cell = origin.cell if origin else None
-        self._text, self._elsewhere = source_of(code).block_at(frame.f_lineno)
+        self._text, self._statements, self._elsewhere = source_of(code).block_at(frame.f_lineno)
         self._place = code.co_filename
         # Each execution of a cell has a file name of its own, and all code of `exec` has the same one.
         if _is_cell(code.co_filename) or not source_of(code).is_known:
@@ -94,6 +95,10 @@ class ExecutingBlock:
             function=short_digest(function),
         )
 
+    def contains(self, statement: str) -> bool:
+        """Return whether the text of this block has the statement with this digest."""
+        return statement in self._statements
+
     def relation(self, earlier: BlockSite, now: BlockSite, seen: object) -> BlockRelation:
         """Compare the sites of an earlier step and of a new one.
 
@@ -114,7 +119,8 @@ class ExecutingBlock:
         if block is not None and block._request.id == self._request.id and earlier.caller == now.caller:
             # The cell or the script is still running, and has called the earlier step itself.
             is_loop = block._stack == self._stack
-            return "same" if is_same_text and not is_loop else "other"
+            is_twin = earlier.version == now.version and block._line != self._line  # equal text at another line
+            return "same" if is_same_text and not (is_loop or is_twin) else "other"
 
         caller = self._caller_of(earlier, block._request if block else None)
         if caller in ("other", "unknown"):

@@ -5,13 +5,23 @@ from __future__ import annotations
 import ast
 import functools
 import linecache
+from collections.abc import Iterable
 from types import CodeType
+from typing import NamedTuple
 
 from agentbook.base.ids import text_token
 
 
 def short_digest(text: str) -> str:
     return text_token(text)[:12]
+
+
+class BlockDigests(NamedTuple):
+    """The digests of a block's `text`, of its `statements`, and of the other blocks and their statements."""
+
+    text: str
+    statements: frozenset[str]
+    elsewhere: frozenset[str]
 
 
 class BlockSource:
@@ -27,7 +37,7 @@ class BlockSource:
         self._statements = _statements_in(tree)
         self.is_known = bool(self._statements)
         self._calls: dict[int, str] = {}
-        self._blocks: dict[int, tuple[str, frozenset[str]]] = {}
+        self._blocks: dict[int, BlockDigests] = {}
 
     def statement_at(self, line: int) -> str:
         """Return the digest of the innermost statement that spans a line."""
@@ -36,15 +46,15 @@ class BlockSource:
             self._calls[line] = _digest(spanning[-1]) if spanning else self._digest_of_line(line)
         return self._calls[line]
 
-    def block_at(self, line: int) -> tuple[str, frozenset[str]]:
-        """Return the digest of the block that starts at a line, and those of the other blocks and their statements."""
+    def block_at(self, line: int) -> BlockDigests:
+        """Return the digests of the block that starts at a line."""
         if line not in self._blocks:
             blocks = [statement for statement in self._statements if isinstance(statement, ast.AsyncWith)]
             spanning = [block for block in blocks if _spans(block, line)]
             own = spanning[-1] if spanning else None  # an `AsyncExitStack` may have entered it
             others = [block for block in blocks if block not in spanning and not (own and _spans(own, block.lineno))]
-            digests = frozenset(_digest(statement) for block in others for statement in _statements_in(block))
-            self._blocks[line] = self._digest_of_line(line) if own is None else _digest(own), digests
+            text = self._digest_of_line(line) if own is None else _digest(own)
+            self._blocks[line] = BlockDigests(text, _digests_in(spanning[-1:]), _digests_in(others))
         return self._blocks[line]
 
     def _digest_of_line(self, line: int) -> str:
@@ -53,7 +63,7 @@ class BlockSource:
     @property
     def in_blocks(self) -> frozenset[str]:
         """The digests of all blocks and their statements."""
-        return self.block_at(0)[1]
+        return self.block_at(0).elsewhere
 
 
 @functools.lru_cache(maxsize=256)
@@ -91,6 +101,10 @@ def _compiled(code: CodeType) -> object:
 def _statements_in(node: ast.AST) -> list[ast.stmt]:
     """Return the statements of a node, outer ones first."""
     return [child for child in ast.walk(node) if isinstance(child, ast.stmt) and hasattr(child, "lineno")]
+
+
+def _digests_in(blocks: Iterable[ast.AST]) -> frozenset[str]:
+    return frozenset(_digest(statement) for block in blocks for statement in _statements_in(block))
 
 
 def _spans(statement: ast.stmt, line: int) -> bool:

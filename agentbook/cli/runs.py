@@ -154,9 +154,12 @@ def resume(
         raise damaged
 
 
-def retry(run: Run) -> None:
-    """Start a new attempt of a run's halted turn."""
-    say(execute(run, operations.retry).text)
+def retry(
+    run: Run,
+    step: Annotated[str | None, typer.Argument(help="A step that has raised an error without an effect.")] = None,
+) -> None:
+    """Start a new attempt of a run's halted turn, or execute one failed step again."""
+    say(execute(run, operations.retry, step).text)
 
 
 def override(

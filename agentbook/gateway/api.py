@@ -146,9 +146,9 @@ async def resume_run(run: RunId, body: bodies.ResumeRequest, book: TheBook, _: M
 
 
 @router.post("/runs/{run}/retry", tags=["runs"], status_code=202, responses=_MOVED_ON)
-async def retry_run(run: RunId, body: bodies.RetryRequest, book: TheBook, _: MayRun) -> RunState:
-    """Start a new attempt of the halted turn. Safe calls run again; unsafe calls do not."""
-    await execute(book, run, operations.retry, revision=body.revision, remote=True)
+async def retry_run(run: RunId, body: bodies.RetryRequest, book: TheBook, caller: MayRun) -> RunState:
+    """Start a new attempt of the halted turn. Safe calls run again; unsafe calls do not, except for a given `step`."""
+    await execute(book, run, operations.retry, body.step, revision=body.revision, remote=True, by=caller.name)
     return await resources.state(book, run)
 
 

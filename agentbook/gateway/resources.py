@@ -234,6 +234,8 @@ def _pending(waiting: Waiting) -> Pending:
 
 def _pending_answer(waiting: Waiting, answer: PermittedAnswer) -> bodies.PendingAnswer:
     request = _REQUESTS.get(answer.name)
+    if answer.name == "retry" and waiting.in_doubt is not None:
+        request = "retry", {"step": waiting.in_doubt.id}
     return bodies.PendingAnswer(
         name=answer.name,
         label=answer.label,

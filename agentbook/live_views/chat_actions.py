@@ -76,7 +76,8 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
         case "resume":
             await operations.resume(book.core, run.id, remote=by is not None)
         case "retry":
-            await operations.retry(book.core, run.id, remote=by is not None)
+            step = item.in_doubt.id if item and item.in_doubt else None
+            await operations.retry(book.core, run.id, step, remote=by is not None, by=by)
         case "stop":
             await operations.stop(book.core, run.id, by=by)
         case "fail":

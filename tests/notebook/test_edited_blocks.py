@@ -138,3 +138,41 @@ def test_an_edit_is_told_from_another_cell_after_a_restart(notebook):
         assert notebook.halts(block(run, BILL), after), f"{run}, saved"
         notebook.save((block(run, PAY), after), (block(run, SHIP), other))
         assert not notebook.halts(block(run, SHIP), other), run
+
+
+LOCK = "await run.step('lock', door.append, 'locked')"
+UNLOCK = "await run.step('unlock', door.append, 'open')"
+
+
+@pytest.mark.rule("an-equal-step-halts")
+@pytest.mark.parametrize("form", ["cells", "helper", "one cell"])
+@pytest.mark.parametrize(
+    ("answer", "door"), [("'added'", ["locked", "open", "locked"]), ("'renamed', 'lock'", ["locked", "open"])]
+)
+def test_a_third_block_does_not_leave_the_door_unlocked(notebook, form, answer, door):
+    name = f"door-{form[0]}-{len(door)}"
+    helper = "async def turn(name, state):\n    " + block(name, "await run.step(name, door.append, state)")
+    assert not notebook.halts(f"door = []\n{helper}")
+    cells = [block(name, step) for step in (LOCK, UNLOCK, LOCK)]
+    if form == "helper":
+        cells = ["await turn('lock', 'locked')", "await turn('unlock', 'open')", "await turn('lock', 'locked')"]
+    elif form == "one cell":
+        cells = ["\n".join(cells)]
+
+    def run_all():
+        return [notebook.halts(cell, f"{name}-cell-{number}") for number, cell in enumerate(cells)]
+
+    assert run_all() == [False] * (len(cells) - 1) + [True]
+    assert not notebook.halts(f"book.get({name!r}).override({answer}, 'lock')")
+    assert not any(run_all() + run_all())
+    assert notebook.kernel.value("door") == repr(door)
+
+
+def test_a_cell_that_repeats_earlier_cells_gets_their_results(notebook):
+    assert not notebook.halts("door = []")
+    cells = [(LOCK,), (LOCK, UNLOCK), (LOCK, UNLOCK), (LOCK, UNLOCK, PAY), (SHIP,)]
+    for number, steps in [*enumerate(cells), *enumerate(cells[:2])]:
+        assert not notebook.halts(block("growing", *steps), f"growing-cell-{number}")
+    assert not notebook.halts(block("growing", "await run.complete()"))
+    assert not notebook.halts(block("growing", UNLOCK), "after-the-end")
+    assert notebook.kernel.value("door") == "['locked', 'open']"

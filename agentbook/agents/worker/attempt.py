@@ -146,15 +146,17 @@ async def _end(turn: Turn, error: BaseException) -> None:
     if isinstance(error, NotRecorded) and is_forced():  # it has its own advice, and no test resumes a run
         await turn.halt(error, cause, info)
         return
+    doubtful = next(iter(turn.workflow.doubtful_steps(error)), None) if turn.workflow else None
+    in_doubt = start_of(doubtful).name if doubtful else None
     if advice:
-        await turn.halt(error, f"{cause}\n{advice}", info)
+        await turn.halt(error, f"{cause}\n{advice}", info, in_doubt=in_doubt)
         return
-    problem = f"{cause}\n{await _how_to_fix(turn, error, info)}"
+    problem = f"{cause}\n{await _how_to_fix(turn, error, info, doubtful)}"
     cause = f"{problem}\nThen {how_to_restart(turn.root)}."
     without = await _without_messages(turn)
     if without:
         cause += how_to_drop_messages(turn.run, without)
-    await turn.halt(error, cause, info, problem=problem, without=without)
+    await turn.halt(error, cause, info, problem=problem, without=without, in_doubt=in_doubt)
 
 
 async def _halt_at(turn: Turn, error: BaseException, steps: Sequence[NamedStep]) -> Paused:
@@ -172,7 +174,7 @@ def _explain_journal_error(turn: Turn, error: JournalError) -> str:
     return f"{cause}\nOnce that is fixed, {how_to_restart(turn.root)}."
 
 
-async def _how_to_fix(turn: Turn, error: BaseException, info: ErrorInfo) -> str:
+async def _how_to_fix(turn: Turn, error: BaseException, info: ErrorInfo, doubtful: NamedStep | None) -> str:
     if any(EXPIRED_DEADLINE in getattr(inner, "__notes__", ()) for inner in (*errors_in(error), error.__cause__)):
         return EXPIRED_DEADLINE
     if any(map(is_refusal, errors_in(error))) and await _is_at_first_message(turn):
@@ -186,10 +188,9 @@ async def _how_to_fix(turn: Turn, error: BaseException, info: ErrorInfo) -> str:
     # An agent keeps the functions that it was created with, so rerunning the fixed cell alone has no effect.
     is_agent_in_cell = turn.task.snapshot.what == "agent" and is_raised_in_cell(info)
     again = " (also rerun the cell that creates the agent)" if is_agent_in_cell else ""
-    doubtful = turn.workflow.doubtful_steps(error) if turn.workflow and turn.task.snapshot.what == "agent" else ()
-    if doubtful:
+    if doubtful is not None:
         return (
-            f"Fix the error{again}. {shown_name(start_of(doubtful[0]))} may have taken effect before it, so a "
+            f"Fix the error{again}. {shown_name(start_of(doubtful))} may have taken effect before it, so a "
             f"repetition needs your approval; {how_to_declare(info.type)}."
         )
     return f"Fix the error{again}. Completed calls are not repeated."

@@ -84,10 +84,11 @@ def is_own_raise(error: BaseException, home: str) -> bool:
     while last.tb_next is not None:
         last = last.tb_next
     instruction = dis.opname[last.tb_frame.f_code.co_code[last.tb_lasti]]
-    return instruction == "RAISE_VARARGS" and _is_own(last.tb_frame, home)
+    return instruction == "RAISE_VARARGS" and is_own(last.tb_frame, home)
 
 
-def _is_own(frame: FrameType, home: str) -> bool:
+def is_own(frame: FrameType, home: str) -> bool:
+    """Return whether a frame executes the user's code. `home` is as for `is_own_raise`."""
     module = str(frame.f_globals.get("__name__", ""))
     package = _package_in(frame)
     if module == "__main__" or package in _own_packages.get():

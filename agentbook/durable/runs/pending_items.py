@@ -23,7 +23,7 @@ from agentbook.durable.journal.approval_requests import (
     by_name,
     call_text,
 )
-from agentbook.durable.journal.records import Mismatch
+from agentbook.durable.journal.records import Mismatch, NamedCall
 from agentbook.durable.journal.unknown_outcomes import permitted_outcomes
 from agentbook.durable.runs.call_knowledge import HOW_TO_END_A_CALL
 
@@ -154,6 +154,7 @@ class Waiting:
         unsafe: True if the call to approve is unsafe, so that it is not started again after a crash.
         without: for an ``error``, how the conversation can continue without the messages that may have caused it:
             the request ids for `Run.withdraw`, or ``stop`` for `Run.stop`. None if there are no such messages.
+        in_doubt: for an ``error``, the step that has raised it, if that may have had its effect.
         is_refused: True if the provider has refused those messages, so that a resume would be refused too.
         warning: for an approval, the steers and stops of an earlier run that this run lacks, in words. Otherwise "".
         held_by_try: True if the call needs an approval because of what an earlier try has or has not done.
@@ -214,6 +215,7 @@ class Waiting:
     is_busy: bool = False
     original: str = ""
     is_refused: bool = False
+    in_doubt: NamedCall | None = None
     answers: tuple[PermittedAnswer, ...] = field(init=False, default=())
 
     def __post_init__(self) -> None:
@@ -397,7 +399,14 @@ def _for_error(item: Waiting) -> Iterator[PermittedAnswer]:
     if item.needs_rerun:
         return
     resume = _for_run(item, "resume", "Resume with the current code", is_default=not item.is_refused)
+    doubtful = item.in_doubt
+    if doubtful is not None:  # a resume may drop the effect, and a retry may repeat it, so neither is the default
+        resume = _for_run(item, "resume", f"Resume without running {doubtful.label} again")
     yield resume
+    if doubtful is not None:
+        code = f"book.get({item.run!r}).retry({doubtful.id!r})"
+        command = shell_command("control retry", item.run, doubtful.id)
+        yield PermittedAnswer("retry", f"It did not happen: run {doubtful.label}", code, command, may_repeat=True)
     if item.without == "stop":
         yield _for_run(item, "stop", f"Continue without {dropped_messages(item.without)}", is_default=item.is_refused)
     elif item.without:
@@ -407,7 +416,7 @@ def _for_error(item: Waiting) -> Iterator[PermittedAnswer]:
         code = "; ".join([*calls, resume.code])
         command = " && ".join([*commands, resume.command])
         yield PermittedAnswer("withdraw_and_resume", label, code, command, is_default=item.is_refused)
-    if not item.unknown:  # a new attempt might repeat such a call
+    if not (item.unknown or doubtful):  # a new attempt might repeat such a call
         yield _for_run(item, "retry", "Retry the turn")
 
 

@@ -78,6 +78,8 @@ def _is_further(item: Waiting, answer: PermittedAnswer) -> bool:
         return answer not in item.answers[:2]
     if item.kind == "approval" and answer.name == "cancel":
         return True
+    if item.in_doubt is not None and answer.name == "retry":
+        return False
     return answer.name in _FURTHER and not answer.is_default
 
 

@@ -163,6 +163,14 @@ def error_at_a_follow_up(book):
     return run
 
 
+def error_in_doubt(book):
+    def mail_with_a_typo(text: str) -> str:
+        sent = mail(text)
+        return sent if len(logged("mail")) > 1 else {}[sent]
+
+    return book.start(planned_pydantic_agent("mail a", mail=mail_with_a_typo), "go")
+
+
 def renamed_step(book):
     names = []
 
@@ -275,6 +283,7 @@ SITUATIONS = [
     Situation(limit, "limit", {"raise": 1, "fail": 0}, "raise"),
     Situation(error, "error", {"resume": 1, "retry": 1}, "resume"),
     Situation(error_at_a_follow_up, "error", {"resume": 1, "withdraw_and_resume": 0, "retry": 1}, "resume"),
+    Situation(error_in_doubt, "error", {"resume": 0, "retry": 1}, None, ("retry",)),
     Situation(renamed_step, "error", {"renamed": 0, "added": 1, "removed": 1, "resume": 0}, None, ("added", "removed")),
     Situation(fallback, "error", {"resume": 0, "added": 1}, None, ("added",)),
     Situation(paused, "paused", {"resume": 1, "stop": 0}, "resume"),
@@ -341,15 +350,19 @@ def by_prompt(run, item, answer):
     assert run.book.core.service.call(prompts.submit_line, run.book.core, item, line)
 
 
+THROUGH_ALL = ((reworded, "keep"), (error_in_doubt, "retry"))
+"""The answers for which each front end has code of its own."""
+
+
 def cases():
-    """Give each answer through one front end, in rotation. Keep goes through all, because each used to lack it."""
+    """Give each answer through one front end, in rotation."""
     everywhere = [by_card, by_python, by_shell, by_http, by_prompt]
     rotation = cycle(everywhere)
     for situation in SITUATIONS:
         usable = everywhere if situation.kind in ("approval", "question") else everywhere[:-1]
         for name in situation.answers:
             chosen = [next(front_end for front_end in rotation if front_end in usable)]
-            for front_end in everywhere if (situation.reach, name) == (reworded, "keep") else chosen:
+            for front_end in usable if (situation.reach, name) in THROUGH_ALL else chosen:
                 yield pytest.param(
                     situation, name, front_end, id=f"{situation.reach.__name__}-{name}-{front_end.__name__}"
                 )

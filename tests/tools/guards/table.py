@@ -468,7 +468,7 @@ GUARDS = (
         "durable/journal/repeated_calls.py",
         '        elif call.in_doubt:\n            yield EarlierCall(call, intent, "doubtful")\n',
         "",
-        "live/durable/calls/test_doubtful_errors.py::test_a_model_may_correct_but_not_repeat_a_doubtful_call",
+        "live/durable/calls/test_doubtful_errors.py::test_other_arguments_need_an_approval_until_one_is_approved",
     ),
     Guard(
         "doubt: the effect key stays taken",

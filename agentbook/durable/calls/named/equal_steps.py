@@ -9,7 +9,7 @@ skipping it might leave the door open, so the user decides.
 | is known to have had no effect, or was compensated | runs |
 | has returned | halts, until an override lets it run or gives it that result |
 | is unknown or in doubt | halts, until that step is resolved |
-| has happened although the code received an error | gets the resolved value |
+| has happened although the code received an error | gets the resolved value, or halts if its name differs |
 """
 
 from __future__ import annotations
@@ -52,11 +52,12 @@ async def decide(
     answer = facts.answer_about_repeat(start_of(first).name)
     if answer is not None and answer.ruling == "repeated":
         return None
-    if first.has_happened_unseen:
+    is_namesake = first.asked == call.asked or call.described is not None
+    if first.has_happened_unseen and (is_namesake or answer is not None):
         return _shared(first.resolution)
     if first.outcome_unknown and first.interruption is None:
         return StepOutcome(halted=Halted(first, first.why_unknown))
-    if not (first.in_doubt or _has_done_its_work(facts, first)):
+    if not (first.in_doubt or first.has_happened_unseen or _has_done_its_work(facts, first)):
         return None
     has_gained_key = call.effect is not None  # as the halt advises. The key's ledger lacks the first call
     if (answer is not None or has_gained_key) and first.final_record is not None:
@@ -107,11 +108,12 @@ def _in_doubt(first: NamedStep) -> StepOutcome:
 def _refused(writer: Writer, call: StepCall, name: str, first: NamedStep) -> StepOutcome:
     handle = handle_code(writer.place.run)
     recorded = start_of(first).name
-    attempted = name if call.is_adapter_call else call.asked
+    attempted = name if call.is_adapter_call else first.asked
     repeat = f"repeat=[{name!r}]" if call.is_adapter_call else "repeat=True"
     once = "keep its result in a variable" if call.agent else "give it a key with once="
+    again = "is called a second time" if attempted in (name, call.asked) else f"calls the function of {attempted!r}"
     lines = [
-        f"{name!r} is called a second time with equal arguments, and was not started.",
+        f"{name!r} {again} with equal arguments, and was not started.",
         f"If each call is new work, pass {repeat}. If it must take effect only once, {once}.",
         f"To execute it this time: {handle}.override('added', {attempted!r})",
         f"To give it the first result: {handle}.override('renamed', {recorded!r}, {attempted!r})",

@@ -49,6 +49,10 @@ class SafeEffects:
         if step in self._unadmitted:
             raise KeyNotAdmitted(f"Step {step!r} waits until the replay has caught up.")
 
+    def deny_key(self, step: str) -> None:
+        """Stop a running step when it reads its key, because a step that may replace it is about to start."""
+        self._unadmitted.add(step)
+
     def was_stopped(self, call: StepCall) -> bool:
         """Return whether `note_read` has raised in the function of a step, which may have caught that."""
         return call.name in self._unadmitted and call.name in self._readers

@@ -97,6 +97,7 @@ class InFlightStep:
     _cancellable: asyncio.Task[object] | None = None
 
     def __init__(self, journal: object, call: StepCall) -> None:
+        self.step = call
         self.name = call.name
         self.waits_for_run = call.waits_for_run
         self.key_name = None if call.key_name == call.name else call.key_name

@@ -406,11 +406,18 @@ class TurnJournal:
         without: WithoutMessages | None = None,
         refused: bool = False,
         mismatch: Mismatch | None = None,
+        in_doubt: str | None = None,
     ) -> Pause:
         """Pause within the turn. The pause is the holder's last record."""
         head = self.writer.fold.head or 0
         pause = Pause(reason=reason, wait=wait, subjects=[], cause=cause, error=error, head=head)
-        details = {"problem": problem, "without": without, "refused": refused, "mismatch": mismatch}
+        details = {
+            "problem": problem,
+            "without": without,
+            "refused": refused,
+            "mismatch": mismatch,
+            "in_doubt": in_doubt,
+        }
         return await self._pause(pause.model_copy(update={name: value for name, value in details.items() if value}))
 
     async def admitted(self) -> None:

@@ -416,18 +416,32 @@ def clerk(function, *texts, **options):
     return Agent("clerk", model=ScriptedModel([*script, "Done."]), tools=[tool(replay="unsafe", **options)(function)])
 
 
-def test_after_a_slip_other_arguments_need_an_approval_until_one_is_approved(book, bank):
-    run = book.start(clerk(bank.pay, "rent", "the rent", "tax"), "Pay.")
+@pytest.mark.parametrize(("function", "error"), [("pay", "KeyError"), ("insert", "IntegrityError")])
+def test_other_arguments_need_an_approval_until_one_is_approved(book, bank, function, error):
+    run = book.start(clerk(getattr(bank, function), "ada", "Ada", "bob"), "Pay.")
     [item] = pending_in(run)
-    assert ([reason.kind for reason in item.reasons], bank.calls) == (["doubtful_call"], ["rent"])
-    assert "KeyError" in item.reasons[0].text
+    assert ([reason.kind for reason in item.reasons], bank.calls) == (["doubtful_call"], ["ada"])
+    assert error in item.reasons[0].text
     run.approve(item.subject)
-    assert (pending_in(run), bank.calls) == ([], ["rent", "the rent", "tax"])
+    assert (pending_in(run), bank.calls) == ([], ["ada", "Ada", "bob"])
 
 
-def test_a_model_may_correct_but_not_repeat_a_doubtful_call(book, bank):
-    run = book.start(clerk(bank.insert, "ada", "bob", "ada"), "Insert.")
-    assert ([item.kind for item in pending_in(run)], bank.calls) == (["approval"], ["ada", "bob"])
+@pytest.mark.parametrize("planned", [planned_agent, planned_pydantic_agent])
+def test_a_model_may_correct_but_not_repeat_a_rejected_argument(book, bank, planned):
+    def pay(text: str) -> str:
+        cents = int(text)
+        return bank.do(cents)
+
+    run = book.start(planned("mail seven", "mail 7", "mail seven", mail=pay), "Pay.")
+    if [item.kind for item in pending_in(run)] == ["error"]:  # the error has left Pydantic AI's run
+        run.resume()
+    assert ([item.kind for item in pending_in(run)], bank.calls) == (["approval"], [7])
+
+
+def test_resuming_all_runs_does_not_decide_about_a_call_in_doubt(book, bank):
+    halt_of(book.start(planned_pydantic_agent("mail rent", mail=bank.pay), "Pay."))
+    report = book.resume_all()
+    assert (len(report.resumed), len(report.skipped)) == (0, 1)
 
 
 def test_a_tools_doubt_is_not_pending_while_it_blocks_nothing(book, bank):

@@ -206,15 +206,15 @@ async def test_following_the_advice_continues_the_run(book, act, done, advice, r
     assert len(done) == max(results)
 
 
-def retrying(done, error):
+def retrying(done, error, name="pay"):
     def pay() -> int:
         done.append("pay")
         return error() if len(done) == 1 else 2
 
     async def checkout(run, _=None):
-        for _ in range(3):
+        for attempt in range(3):
             with suppress(Exception):
-                return await run.step("pay", pay)
+                return await run.step(name.format(attempt), pay)
         return None
 
     return checkout
@@ -233,6 +233,35 @@ def test_a_retry_loop_waits_for_a_call_in_doubt(book, done, answer, result, paym
     give(book, run, answer)
     assert run.wait() == result
     assert len(done) == payments
+
+
+@pytest.mark.parametrize(
+    ("answers", "result", "payments"),
+    [(["did_not_happen"], 2, 2), (["happened", "renamed"], 7, 1), (["happened", "added"], 2, 2)],
+)
+def test_a_retry_loop_also_waits_if_it_numbers_its_steps(book, done, answers, result, payments):
+    run = book.start(workflow()(retrying(done, lambda: {}["id"], "pay {}")))
+    for answer in answers:
+        halt_of(run)
+        assert done == ["pay"]
+        give(book, run, answer)
+    assert run.wait() == result
+    assert len(done) == payments
+
+
+def test_other_work_follows_a_call_in_doubt(book, done):
+    class Printer:
+        def print(self) -> None:
+            done.append(self)
+            assert len(done) > 1
+
+    async def print_all(run, _):
+        for number, printer in enumerate([Printer(), Printer()]):
+            with suppress(AssertionError):
+                await run.step(f"print {number}", printer.print)
+
+    book.start(workflow()(print_all)).wait()
+    assert len(done) == 2
 
 
 async def test_a_block_cannot_catch_its_way_past_a_call_in_doubt(book, done):

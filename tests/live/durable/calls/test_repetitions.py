@@ -225,14 +225,16 @@ def test_resolving_the_unknown_call_does_not_answer_the_approval(book):
         run.resolve(asked.unknown[0].subject, did_not_happen=True)
     assert (approval_of(run).subject, approval_of(run).unknown) == (asked.subject, ())
     run.deny(asked.subject)
+    wait_until(lambda: approval_of(run).subject != asked.subject)
+    run.approve(approval_of(run).subject)
     assert (finish(run), bank.refunds) == ("done", [1, 2])
 
 
 @pytest.mark.parametrize(
     ("resolution", "order", "asks"),
-    [(None, 2, True), ({"did_not_happen": True}, 1, False), ({"value": "ok"}, 2, False), ({"value": "ok"}, 1, True)],
+    [(None, 2, True), ({"did_not_happen": True}, 1, False), ({"value": "ok"}, 2, True), ({"value": "ok"}, 1, True)],
 )
-def test_a_follow_up_is_blocked_until_the_call_is_resolved(book, resolution, order, asks):
+def test_a_follow_up_asks_unless_the_call_has_not_happened(book, resolution, order, asks):
     bank = Bank()
     run = book.start(clerk([bank.tool()], refund(1), "check it", refund(order)), "Go.", run_id="r", conversation=True)
     assert run.wait() == "check it"

@@ -1,11 +1,14 @@
 """A safe step is an effect if it has read its idempotency key, or if it cleans up after an error."""
 
 import asyncio
-from contextlib import asynccontextmanager, suppress
+import threading
+import warnings
+from contextlib import ExitStack, asynccontextmanager, nullcontext, suppress
 
 import pytest
 from support.code_timeouts import LIMIT, calling_executions, expire_timeouts
-from support.deadlines import NEVER
+from support.deadlines import DEADLINE, NEVER
+from support.processes import wait_until
 
 from agentbook import RetryPolicy, RunHalted, StepMismatch, ToolError, workflow
 
@@ -74,6 +77,40 @@ async def test_an_edited_block_does_not_pay_under_another_key(book, name, dollar
     with pytest.raises(StepMismatch):
         await in_block(book, second)
     assert list(bank.paid.values()) == [60]
+
+
+@keyed
+@pytest.mark.parametrize(("has_read_key", "paid"), [(True, [60]), (False, [30])])
+async def test_a_step_that_the_stop_button_leaves_running_and_its_edit_do_not_both_pay(book, has_read_key, paid):
+    bank = Bank()
+    started, released, ended = threading.Event(), threading.Event(), threading.Event()
+
+    async def cell(run, dollars):
+        def pay(dollars: int) -> None:
+            with ExitStack() as stack:
+                key = has_read_key and run.key("pay")
+                if dollars == 60:
+                    stack.callback(ended.set)
+                    started.set()
+                    assert released.wait(DEADLINE)
+                bank.paid[key or run.key("pay")] = dollars
+
+        await run.step("pay", pay, dollars, replay="safe")
+
+    stopped = asyncio.create_task(in_block(book, cell, 60))
+    await asyncio.to_thread(started.wait, DEADLINE)
+    stopped.cancel()
+    await asyncio.wait([stopped])
+
+    with warnings.catch_warnings(record=True) as shown:
+        warnings.simplefilter("always")
+        edited = asyncio.create_task(in_block(book, cell, 30))
+        await asyncio.to_thread(wait_until, lambda: shown or edited.done())
+    released.set()
+    with pytest.raises(StepMismatch) if has_read_key else nullcontext():
+        await edited
+    await asyncio.to_thread(ended.wait, DEADLINE)
+    assert list(bank.paid.values()) == paid
 
 
 @keyed

@@ -8,7 +8,9 @@ import sqlite3
 import ssl
 import threading
 from contextlib import closing
+from datetime import datetime
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from itertools import repeat
 
 import httpx2
 import openai
@@ -35,6 +37,7 @@ def verdict(function, *arguments, home=__name__, **options):
     try:
         asyncio.run(call(function, arguments, {}))
     except Exception as error:  # noqa: BLE001 - it is classified
+        error.__traceback__ = error.__traceback__.tb_next  # only agentbook's frames precede those of a call
         if classify(error, **options) == "unknown":
             return "unknown"
         return doubt_about(error, home, **options) or "known"
@@ -46,7 +49,7 @@ def fail(error, cause=None):
 
 
 def typo():
-    return {"id": 7}["Id"]
+    return dict.fromkeys(["id"])["Id"]
 
 
 def assertion():
@@ -74,25 +77,109 @@ constraint = functools.partial(sql, "create table users(name not null); insert i
 @pytest.mark.parametrize(
     ("function", "expected"),
     [
-        pytest.param(typo, "slip", id="a typo"),
-        pytest.param(assertion, "slip", id="an assertion"),
-        pytest.param(lambda: pydantic.TypeAdapter(int).validate_python("x"), "slip", id="an invalid reply"),
-        pytest.param(lambda: typo(1), "slip", id="a misfit inside the function"),
-        pytest.param(lambda: int("x"), "other", id="a built-in function's ValueError"),
+        pytest.param(typo, "other", id="a typo"),
+        pytest.param(assertion, "other", id="an assertion"),
+        pytest.param(lambda: pydantic.TypeAdapter(int).validate_python("x"), "other", id="an invalid reply"),
+        pytest.param(lambda: typo(typo.__name__.upper()), "other", id="a misfit inside the function"),
+        pytest.param(lambda: int("x".upper()), "other", id="a built-in function's ValueError"),
         pytest.param(lambda: smtplib.SMTP(local_hostname="shop").login("", ""), "unknown", id="a lost SMTP server"),
         pytest.param(constraint, "other", id="a constraint"),
         pytest.param(lambda: sql("selec 1"), "other", id="an embedded database's OperationalError"),
         pytest.param(lambda: fail(KeyError("tea")), "known", id="an own raise"),
-        pytest.param(handling(typo, lambda _: fail(ValueError())), "slip", id="an own raise from None"),
-        pytest.param(handling(typo, lambda error: fail(ValueError(), error)), "slip", id="an own raise from a typo"),
+        pytest.param(handling(typo, lambda _: fail(ValueError())), "other", id="an own raise from None"),
+        pytest.param(handling(typo, lambda error: fail(ValueError(), error)), "other", id="an own raise from a typo"),
         pytest.param(handling(constraint, fail), "other", id="a library's error that is raised again"),
         pytest.param(handling(constraint, lambda error: fail(error, error)), "other", id="its own cause"),
-        pytest.param(handling(lambda: fail(ValueError()), lambda _: typo()), "slip", id="a typo in a handler"),
+        pytest.param(handling(lambda: fail(ValueError()), lambda _: typo()), "other", id="a typo in a handler"),
         pytest.param(handling(typo, lambda error: fail(ToolError("No", "no"), error)), "known", id="a declared typo"),
     ],
 )
 def test_only_listed_errors_are_known_failures(function, expected):
     assert verdict(function) == expected
+
+
+def pay():
+    return "receipt"
+
+
+def parses_first(text):
+    cents = int(text)
+    return pay(), cents
+
+
+def parses_a_date(text):
+    return datetime.strptime(text, "%d.%m.%Y %z"), pay()
+
+
+def looks_up_first(text):
+    return {"ada": 1}[text], pay()
+
+
+def explains(text):
+    try:
+        return int(text)
+    except ValueError:
+        raise ValueError("Give a number.") from None
+
+
+def parses_afterwards(text):
+    pay()
+    return int(text)
+
+
+def stores_before_it_parses(text, stock={}):  # noqa: B006 - it outlives the call
+    stock[text] = 1
+    return int(text)
+
+
+def parses_in_a_loop(text):
+    for each in ("1", text):
+        int(each)
+        pay()
+
+
+def pays_in_a_handler(text):
+    try:
+        text = {}[text]
+    except KeyError:
+        pay()
+    return int(text)
+
+
+def executes(text):
+    with closing(sqlite3.connect(":memory:")) as database:
+        return database.execute(text).fetchall()
+
+
+def executes_through_a_library(text):
+    with sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool).connect() as connection:
+        return connection.execute(sqlalchemy.text(text))
+
+
+def pays_and_logs(text):
+    pay()
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute("insert into refunds values (?)", [text])
+
+
+def pays_and_logs_in_a_helper(text):
+    pay()
+    executes("insert into refunds values (1)")
+
+
+@pytest.mark.parametrize(
+    ("function", "expected"),
+    [
+        *zip(
+            [parses_first, parses_a_date, looks_up_first, explains, executes, executes_through_a_library],
+            repeat("argument"),
+        ),
+        *zip([parses_afterwards, stores_before_it_parses, parses_in_a_loop, pays_in_a_handler], repeat("other")),
+        *zip([pays_and_logs, pays_and_logs_in_a_helper], repeat("other")),
+    ],
+)
+def test_an_argument_may_be_corrected_only_if_nothing_has_run_or_it_is_a_rejected_statement(function, expected):
+    assert verdict(function, "selec 1") == expected
 
 
 @pytest.mark.parametrize(
@@ -116,10 +203,10 @@ def test_a_raise_in_the_standard_library_is_never_the_users():
 def test_failed_on_declares_a_failure_also_inside_a_wrapper():
     wrapped = handling(constraint, lambda error: fail(RuntimeError(), error))
     assert verdict(wrapped, failed_on=sqlite3.IntegrityError) == "known"
-    assert verdict(typo, failed_on=sqlite3.IntegrityError) == "slip"
+    assert verdict(typo, failed_on=sqlite3.IntegrityError) == "other"
 
 
-@pytest.mark.parametrize(("second", "expected"), [(lambda: fail(ValueError()), "known"), (typo, "slip")])
+@pytest.mark.parametrize(("second", "expected"), [(lambda: fail(ValueError()), "known"), (typo, "other")])
 def test_a_group_is_a_known_failure_only_if_every_member_is(second, expected):
     async def as_task(function):
         function()
@@ -300,7 +387,7 @@ def test_sqlalchemy_is_judged_by_the_error_of_its_driver():
         ("AxiosError", "Request failed with status code 402", None),
         ("AxiosError", "Request failed with status code 409", "other"),
         ("Error", "declined", "other"),
-        ("TypeError", "Cannot read properties of undefined", "slip"),
+        ("TypeError", "Cannot read properties of undefined", "other"),
     ],
 )
 def test_a_remote_error_is_judged_by_its_type_and_message(kind, message, expected):
