@@ -140,29 +140,27 @@ class _BlockRunner(StepRunner):
 
 class _BlockSteps(Steps):
     @override
-    async def run(self, call: StepCall) -> StepOutcome:
-        unmatched = cast("UnmatchedInBlock", execution_behind(call).unmatched)
-        if unmatched.left_running and not (call.policy.read_only or call.name in self.in_flight):
-            await self._outlast(call, list(unmatched.left_running.values()))
-            unmatched.note_ended(self.facts)
-        return await super().run(call)
-
-    async def _outlast(self, call: StepCall, left: Sequence[InFlightStep]) -> None:
+    async def outlast_earlier(self, call: StepCall) -> None:
         """Keep a step that the stop button has left running, and its edited version, from both using a key."""
+        execution = execution_behind(call)
+        unmatched = cast("UnmatchedInBlock", execution.unmatched)
+        if not unmatched.left_running or call.policy.read_only:
+            return
         work = call.digest, identity(call.function)
-        for running in left:
+        for running in list(unmatched.left_running.values()):
             earlier = running.step
             is_alike = earlier.asked == call.asked or (earlier.digest, identity(earlier.function)) == work
-            if running.outcome is not None or not is_alike or call.name in self.facts.steps:
+            if running.outcome is not None or not is_alike:
                 continue
             if self.safe_effects.counts(earlier):
-                execution_behind(call).warn(
+                execution.warn(
                     f"Step {call.asked!r} waits for the interrupted step {earlier.name!r}, which is still running with "
                     "another idempotency key."
                 )
                 await running.wait_ended()
             else:
                 self.safe_effects.deny_key(running.name)
+        unmatched.note_ended(self.facts)
 
     async def settle_overrides(self) -> None:
         await self.writer.flush()  # `_limit_overrides` of the previous block may still be writing

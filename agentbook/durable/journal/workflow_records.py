@@ -1,7 +1,7 @@
 """Write the named records: steps, timers, questions, answers, sagas and compensations.
 
 These records are looked up by name in every turn and attempt. Each timer, question and answer is therefore written
-once, and a repeated request returns the existing record. Steps are executed in `durable/calls/named/steps.py`.
+once, and a repeated request returns the existing record. Steps are executed in `durable/calls/named/durable_step.py`.
 """
 
 from __future__ import annotations

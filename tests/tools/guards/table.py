@@ -58,7 +58,7 @@ GUARDS = (
     ),
     Guard(
         "fence: the tail is read before a safe step runs",
-        "durable/calls/named/steps.py",
+        "durable/calls/named/durable_step.py",
         "await self._running.unless_cancelled(self.writer.confirm_held())",
         "pass",
         "live/durable/calls/test_steps.py::test_a_fenced_holder_starts_no_step",
@@ -240,14 +240,14 @@ GUARDS = (
     ),
     Guard(
         "replay: a recorded step does not run again",
-        "durable/calls/named/steps.py",
+        "durable/calls/named/durable_step.py",
         "        return recorded_outcome(record, call)\n",
         "        return None\n",
         "live/durable/calls/test_steps.py::test_a_recorded_step_is_returned_and_its_function_is_not_called",
     ),
     Guard(
         "replay: the intent of an unsafe step precedes its function",
-        "durable/calls/named/steps.py",
+        "durable/calls/named/durable_step.py",
         "await self.write_intent()",
         "pass",
         "live/durable/calls/test_steps.py::test_a_process_that_dies_leaves_the_step_unknown",
@@ -261,7 +261,7 @@ GUARDS = (
     ),
     Guard(
         "replay: a tool's step that was interrupted as safe does not start again as unsafe",
-        "durable/calls/named/steps.py",
+        "durable/calls/named/durable_step.py",
         "return start is not None and start.source is None",
         "return False",
         "live/contract/test_corrected_declarations.py::test_a_tool_that_is_corrected_to_unsafe_does_not_start_again",
@@ -514,7 +514,7 @@ GUARDS = (
     ),
     Guard(
         "steps: a second equal unsafe step halts",
-        "durable/calls/named/steps.py",
+        "durable/calls/named/durable_step.py",
         "if any(name != call.name for name in call.equals) and not",
         "if False and not",
         "live/durable/calls/test_equal_steps.py::test_a_door_is_not_left_unlocked_and_each_answer_covers_one_call",

@@ -9,6 +9,7 @@ from agentbook.base import codec
 from agentbook.base.errors import ConfigError, HaltSignal, Paused, ResumeHalt
 from agentbook.base.wrappers import not_an_agent, refuse_override, wrap_foreign
 from agentbook.durable.calls.call_policy import CallPolicy
+from agentbook.durable.calls.named.agent_step import AgentStep
 from agentbook.durable.calls.named.step_functions import StepCall, step_call
 from agentbook.durable.calls.named.step_tasks import StepOutcome
 from agentbook.durable.calls.named.steps import Steps
@@ -63,7 +64,7 @@ async def outcome(
             seq = step.error.seq if step.error else pausing.journal.writer.fold.upto + 1
             await execution_of(caller).receive(seq)
         while True:
-            ended = await steps.run(call)
+            ended = await AgentStep(steps, call).run()
             if not isinstance(ended.error, Paused):
                 return ended
             await wait(ended.error)

@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 from agentbook.base.errors import JournalError, Signal
+from agentbook.durable.calls.named.durable_step import DurableStep
 from agentbook.durable.calls.named.step_functions import StepCall
 from agentbook.durable.calls.named.step_tasks import StepOutcome, recorded_outcome
 from agentbook.durable.calls.named.steps import Steps
@@ -188,7 +189,7 @@ def raise_failures(steps: Steps, calls: Sequence[StepCall], outcomes: Sequence[S
 async def _outcome(steps: Steps, call: StepCall) -> StepOutcome:
     """Run a step, and return any exception as its outcome, so that its siblings can finish first."""
     try:
-        return (await steps.run(call))._replace(name=call.name)
+        return (await DurableStep(steps, call).run())._replace(name=call.name)
     except (Exception, Signal) as error:  # noqa: BLE001 - raised by `failures` once all have ended
         return StepOutcome(error=error, name=call.name)
 

@@ -36,6 +36,7 @@ from agentbook.base.halt_messages import handle_code
 from agentbook.base.ids import step_key
 from agentbook.durable.calls.call_policy import DEFAULT_REPLAY, CallPolicy, Reconcile
 from agentbook.durable.calls.effect_naming import Once
+from agentbook.durable.calls.named.durable_step import DurableStep
 from agentbook.durable.calls.named.step_functions import (
     StepCall,
     refuse_guarded_compensation,
@@ -538,7 +539,8 @@ class Sagas:
             call = code.steps.get(planned.start.name)
             if call is None or call.policy.reconcile is None:
                 return None
-            return await self.steps.reconcile(call)
+            await DurableStep(self.steps, call).reconcile(live=False)
+            return self.steps.facts.steps[call.name].resolution
 
         try:
             return await compensate_all(self.journal, self.named, plan, undo, halted=halted, reconcile=reconcile)

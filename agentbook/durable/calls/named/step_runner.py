@@ -29,6 +29,7 @@ from agentbook.base.notices import notify
 from agentbook.durable.calls.gate import Diverged
 from agentbook.durable.calls.holds import Hold, halt_for_other_run
 from agentbook.durable.calls.named import agent_calls, equal_steps, parallel, reruns, safe_effects
+from agentbook.durable.calls.named.durable_step import DurableStep
 from agentbook.durable.calls.named.parallel import Completed
 from agentbook.durable.calls.named.questions_and_sleeps import (
     QuestionsAndSleeps,
@@ -103,7 +104,7 @@ class StepRunner:
                 self._services.on_agent(call.name, call.agent)
                 wait = partial(self._wait_for_agent, call, caller)
                 return [await agent_calls.outcome(self._steps, self._pausing, call, caller, wait)]
-            return [await self._steps.run(call)]
+            return [await DurableStep(self._steps, call).run()]
 
         entered = False
         received = False
