@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 
+import pytest
 from playwright.sync_api import expect
 from support.deadlines import BROWSER_DEADLINE_MS
 from support.documented_code import blocks, edited
@@ -113,10 +114,12 @@ def test_after_run_all_each_experiment_is_live_and_has_its_own_bank(window, shoo
     expect(first.locator(".ab-effects")).to_have_text("Bank: 1 refund, $60")
 
 
-def test_a_typo_in_the_readmes_email_tool_costs_one_click(lab, window, shoot):
+@pytest.mark.parametrize("way", ["cell", "card"])
+def test_a_typo_in_the_readmes_email_tool_costs_one_click(lab, window, shoot, way):
     setup, turn, *_ = (block.code for block in blocks("README.md", "ipython"))
-    lab.write("typo.ipynb", [edited(setup, "print(text", "print(txet").replace("outbox.txt", "typo.txt"), turn])
-    page = window.open("typo.ipynb")
+    outbox = lab.notebooks / f"typo-{way}.txt"
+    lab.write(f"typo-{way}.ipynb", [edited(setup, "print(text", "print(txet").replace("outbox.txt", outbox.name), turn])
+    page = window.open(f"typo-{way}.ipynb")
     card = page.chat("%%turn")
     page.run_cell("%load_ext")
     page.run_cell("%%turn")
@@ -124,13 +127,16 @@ def test_a_typo_in_the_readmes_email_tool_costs_one_click(lab, window, shoot):
 
     page.edit("%load_ext", "txet", "text")
     page.run_cell("%load_ext")
-    page.run_cell("%%turn")
-    expect(card).to_contain_text("raised an error (NameError: name 'txet' is not defined) and may have taken effect")
-    shoot(page.cell("%%turn"), "readme-typo")
-    assert (lab.notebooks / "typo.txt").read_text() == ""
-    button(card, "Approve (may repeat an effect)").click()
+    answer = "It did not happen: run send_email"
+    if way == "cell":
+        page.run_cell("%%turn")
+        expect(card).to_contain_text("(NameError: name 'txet' is not defined) and may have taken effect")
+        answer = "Approve"
+    shoot(page.cell("%%turn"), f"readme-typo-{way}")
+    assert outbox.read_text() == ""
+    button(card, f"{answer} (may repeat an effect)").click()
     expect(card).to_contain_text("Ada should have an email.")
-    assert (lab.notebooks / "typo.txt").read_text() == "We owe you $60.\n"
+    assert outbox.read_text() == "We owe you $60.\n"
 
 
 def test_the_readmes_agent_is_edited_run_again_steered_crashed_and_graphed(lab, window, shoot):

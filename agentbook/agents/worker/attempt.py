@@ -30,7 +30,14 @@ from agentbook.base.errors import (
     Signal,
     UsageError,
 )
-from agentbook.base.halt_messages import DETAIL, EXPIRED_DEADLINE, WithoutMessages, how_to_declare, how_to_drop_messages
+from agentbook.base.halt_messages import (
+    DETAIL,
+    EXPIRED_DEADLINE,
+    WithoutMessages,
+    handle_code,
+    how_to_declare,
+    how_to_drop_messages,
+)
 from agentbook.base.optional_libraries import loaded_class
 from agentbook.base.provider_errors import is_outage, is_permanent, is_refusal, retry_after_of
 from agentbook.durable.calls.approval_decision import DroppedCall
@@ -153,6 +160,9 @@ async def _end(turn: Turn, error: BaseException) -> None:
         return
     problem = f"{cause}\n{await _how_to_fix(turn, error, info, doubtful)}"
     cause = f"{problem}\nThen {how_to_restart(turn.root)}."
+    if in_doubt and turn.root.run == turn.run:
+        retry = f"{handle_code(turn.run)}.retry({in_doubt!r})"
+        cause = f"{problem}\nIf it did not happen, call {retry}. Otherwise {how_to_restart(turn.root)}."
     without = await _without_messages(turn)
     if without:
         cause += how_to_drop_messages(turn.run, without)
@@ -190,8 +200,8 @@ async def _how_to_fix(turn: Turn, error: BaseException, info: ErrorInfo, doubtfu
     again = " (also rerun the cell that creates the agent)" if is_agent_in_cell else ""
     if doubtful is not None:
         return (
-            f"Fix the error{again}. {shown_name(start_of(doubtful))} may have taken effect before it, so a "
-            f"repetition needs your approval; {how_to_declare(info.type)}."
+            f"Fix the error{again}. {shown_name(start_of(doubtful))} may have taken effect before it, so it does not "
+            f"run again by itself; {how_to_declare(info.type)}."
         )
     return f"Fix the error{again}. Completed calls are not repeated."
 

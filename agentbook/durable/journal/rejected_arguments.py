@@ -54,8 +54,7 @@ def _has_done_nothing(entry: TracebackType) -> bool:
     for instruction in dis.get_instructions(entry.tb_frame.f_code):
         if instruction.offset < entry.tb_lasti and _ACTS.match(instruction.opname):
             return False
-        target = instruction.jump_target
-        if target is not None and target <= entry.tb_lasti < instruction.offset:
+        if instruction.opcode in dis.hasjump and instruction.jump_target <= entry.tb_lasti < instruction.offset:
             return False  # a loop or an exception handler may have run before
     return True
 
