@@ -53,6 +53,8 @@ def mismatch(
     elif attempted and step is not None and step.invokes_adapter:
         added = f"{handle_code(run)}.override('added', {attempted!r})"
         lines = [f"{attempted!r} was not started.", AGENT_OF_FIRST_RELEASE, f"If it is other work, call {added}."]
+    elif attempted and step is not None and step.first_record.cleans_up_after and step.asked != attempted:
+        lines = _explain_cleanup(run, recorded, step.first_record.cleans_up_after, attempted)
     elif attempted:
         lines = [_describe_change(recorded, attempted), *_recorded_result(step)]
         if arguments:
@@ -73,6 +75,14 @@ def why_abandoned(step: NamedStep | None) -> str:
     if step.resolution is not None:
         return "its outcome was unknown at the time"
     return "a timeout, a cancellation, a race or a halt has abandoned it"
+
+
+def _explain_cleanup(run: str, cleanup: str, earlier: str, attempted: str) -> list[str]:
+    return [
+        f"{attempted!r} was not started: {cleanup!r} has cleaned up after an error, and may have undone {earlier!r}.",
+        f"If it has, do the work again under a new run id, because this run would replay {earlier!r}.",
+        f"If it has not: {handle_code(run)}.override('added', {attempted!r})",
+    ]
 
 
 def _explain_duplicate(run: str, step: NamedStep, attempted: str) -> list[str]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import traceback
 from contextlib import suppress
 
 import pytest
@@ -200,8 +201,9 @@ async def test_following_the_advice_continues_the_run(book, act, done, advice, r
     async def mailing(run, **options):
         return [await run.step("mail", act, name, **options) for name in ("ada", "bob", "ada")]
 
-    with pytest.raises(StepMismatch, match=r"repeat=True.*once="):
+    with pytest.raises(StepMismatch, match=r"repeat=True.*once=") as refused:
         await in_block(book, mailing)
+    assert "".join(traceback.format_exception(refused.value)).count("a second time") == 1
     assert await in_block(book, lambda run: mailing(run, **advice)) == results
     assert len(done) == max(results)
 

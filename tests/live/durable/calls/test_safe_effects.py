@@ -381,7 +381,7 @@ async def test_an_error_of_the_code_itself_does_not_lead_to_a_released_seat(book
             with pytest.raises(error):
                 await in_block(book, sell)
     else:
-        with pytest.raises(RunHalted, match="StepMismatch"):
+        with pytest.raises(RunHalted, match="may have undone 'hold'"):
             await (await book.astart(workflow(retry=RETRY)(sell)))
     assert office.done == ["hold", "release"]
 
