@@ -73,7 +73,7 @@ class OwnSteps:
         return site
 
     def is_overtaken(self, facts: Facts, call: StepLike, name: str) -> bool:
-        """Return whether an equal step is another block's, and an effect that this block lacks may have undone it.
+        """Return whether an equal step is another block's, and a later effect may have undone it.
 
         A copy of a cell has all of its effects, and so has a cell that repeats the cells above it and adds a step.
         """
@@ -90,7 +90,11 @@ class OwnSteps:
             if record.block is None:
                 continue
             if not self._is_foreign(other, site):
-                return False  # this block has run before, and the rest has followed it
+                if record.name not in self._sites:
+                    return False  # this block has come further before, and the rest has followed it
+                if may_have_effect(facts, record.name):
+                    return True  # this block has just had an effect of its own
+                continue
             if may_have_effect(facts, record.name) and not self._repeats(record.block, first, site):
                 return True
         return False
@@ -108,7 +112,8 @@ class OwnSteps:
         record = step.first_record
         if record.block is None:
             return False
-        return self._relation(self._owners.get(record.name) or SeenStep(record.block, None), site) == "other"
+        owner = self._owners.get(record.name) or SeenStep(record.block, None)
+        return owner.block is not self._block and self._relation(owner, site) == "other"
 
     def _site_of(self, call: StepLike) -> BlockSite:
         code, line = (None, 0) if call.attached else calling_line.get()

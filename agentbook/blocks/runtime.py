@@ -188,13 +188,13 @@ class _BlockMatcher(StepMatcher):
         return call.with_metadata(block=own.note(self._named.facts, call))
 
     @override
-    def _is_taken(self, call: StepCall, name: str, execution: CodeExecution) -> bool:
+    def _is_overtaken(self, call: StepCall, name: str, execution: CodeExecution) -> bool:
         own = cast("UnmatchedInBlock", execution.unmatched).own
-        is_open = execution.since > 0  # a run that has ended can take no answer, and no new call
-        if own is not None and is_open and own.is_overtaken(self._named.facts, call, name):
-            execution.unmatched.match(name)  # so that the user is asked about an equal call, and not about an edit
-            return True
-        return super()._is_taken(call, name, execution)
+        has_ended = not execution.since  # the run can then take no answer, and no new call
+        if own is None or has_ended or not own.is_overtaken(self._named.facts, call, name):
+            return False
+        execution.unmatched.match(name)  # so that the call does not look like an edit of that step
+        return True
 
     @override
     def _intent_fields(self, call: StepCall, name: str, function: str, execution: CodeExecution) -> dict[str, object]:

@@ -144,7 +144,8 @@ class ExecutingBlock:
         if is_lasting(earlier.cell) and earlier.cell == self._cell:
             return "same"
         if earlier.caller == self._caller != "":
-            return "same"
+            twins = {cell.id for cell in self._saved if is_lasting(cell.id) and cell.source == self._request.source}
+            return "other" if {earlier.cell, self._cell} <= twins else "same"
         if seen is not None and self._request.is_unattended:
             return "other"  # a program executes each cell once
         if self._has_other_id(earlier):

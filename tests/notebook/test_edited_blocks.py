@@ -64,7 +64,7 @@ def notebook(started):
 
 
 def block(run, *lines):
-    return f"async with book.run({run!r}) as run: {'; '.join(lines)}"
+    return "\n        ".join([f"async with book.run({run!r}) as run:", *lines])
 
 
 @pytest.mark.rule("changed-code-halts")
@@ -166,6 +166,25 @@ def test_a_third_block_does_not_leave_the_door_unlocked(notebook, form, answer, 
     assert not notebook.halts(f"book.get({name!r}).override({answer}, 'lock')")
     assert not any(run_all() + run_all())
     assert notebook.kernel.value("door") == repr(door)
+
+
+@pytest.mark.parametrize("layout", [[[LOCK], [UNLOCK], [LOCK]], [[LOCK], [UNLOCK, LOCK]], [[LOCK, UNLOCK], [LOCK]]])
+def test_repeat_locks_the_door_again_in_another_cell(notebook, layout):
+    name = "repeat-" + "".join(str(len(steps)) for steps in layout)
+    cells = [block(name, *steps) for steps in layout]
+    assert not notebook.halts("door = []")
+    assert [notebook.halts(cell, f"{name}-{n}") for n, cell in enumerate(cells)][-2:] == [False, True]
+    cells[-1] = cells[-1].replace("'locked'", "'locked', repeat=True")
+    assert not any(notebook.halts(cell, f"{name}-{n}") for n, cell in [*enumerate(cells)] * 2)
+    assert notebook.kernel.value("door") == "['locked', 'open', 'locked']"
+
+
+def test_the_saved_file_tells_equal_cells_apart_after_a_restart(notebook):
+    cells = [(block("twins", step), f"twin-{number}") for number, step in enumerate((PAY, SHIP, PAY))]
+    notebook.save(*cells)
+    assert not any(notebook.halts(*cell) for cell in cells[:2])
+    notebook.restart()
+    assert [notebook.halts(*cell) for cell in reversed(cells)] == [True, False, False]
 
 
 def test_a_cell_that_repeats_earlier_cells_gets_their_results(notebook):

@@ -160,9 +160,10 @@ async def _end(turn: Turn, error: BaseException) -> None:
         return
     problem = f"{cause}\n{await _how_to_fix(turn, error, info, doubtful)}"
     cause = f"{problem}\nThen {how_to_restart(turn.root)}."
-    if in_doubt and turn.root.run == turn.run:
+    if in_doubt and run.what == "agent" and turn.root.run == turn.run:
         retry = f"{handle_code(turn.run)}.retry({in_doubt!r})"
-        cause = f"{problem}\nIf it did not happen, call {retry}. Otherwise {how_to_restart(turn.root)}."
+        cause = f"{problem}\nTo run it again, if it did not happen: {retry}"
+        cause += f"\nTo tell the model about the error instead, {how_to_restart(turn.root)}."
     without = await _without_messages(turn)
     if without:
         cause += how_to_drop_messages(turn.run, without)

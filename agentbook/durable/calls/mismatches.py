@@ -158,10 +158,10 @@ def _how_to_confirm(run: str, recorded: str, attempted: str, step: NamedStep | N
         causes = f"{SET_ORDER} Reads, random values and the time belong in replay='safe' steps."
     renamed = f"{handle_code(run)}.override('renamed', {recorded!r}, {attempted!r})"
     choices = f"If it is the same, skip it: {renamed}. If not: .override('added', {attempted!r})"
-    if not has_same_name and step.first_record.block is not None:
-        removed = f"If you have deleted the recorded step, call .override('removed', {recorded!r}). Its effect remains."
-        return [choices, removed]
-    return [causes, choices]
+    if has_same_name:
+        return [causes, choices]
+    removed = f"If the code no longer makes the recorded call: .override('removed', {recorded!r}). Its effect remains."
+    return [choices, removed] if step.first_record.block else [causes, choices, removed]
 
 
 def _how_to_remove(run: str, recorded: str) -> list[str]:

@@ -30,10 +30,11 @@ def rejects_argument(error: BaseException, doubtful: BaseException, home: str) -
     if function is None:
         return False
     entries = list(dropwhile(lambda entry: entry.tb_frame is not function, _entries(doubtful)))
-    if entries and all(map(_has_done_nothing, entries)):
-        return True
+    is_first = bool(entries) and all(map(_has_done_nothing, entries))
     if not any(kind.__name__ == "DatabaseError" for kind in type(doubtful).__mro__):  # as the DB-API names it
-        return False
+        return is_first
+    if is_first and _arguments_of_execute(entries[-1]):  # `executescript` and `executemany` may have done a part
+        return True
     code = function.f_code
     arguments = [function.f_locals.get(name) for name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]]
     statements = {_executed_statement(entry) for link in chain_of(error) for entry in _entries(link)}
@@ -59,16 +60,19 @@ def _has_done_nothing(entry: TracebackType) -> bool:
     return True
 
 
-def _executed_statement(entry: TracebackType) -> str | None:
-    """Return the value of ``sql`` if a frame has stopped at ``….execute(sql, …)``."""
+def _arguments_of_execute(entry: TracebackType) -> list[dis.Instruction]:
+    """Return the instructions that follow ``….execute``, if a frame has stopped at a plain call of that method."""
     reached = [each for each in dis.get_instructions(entry.tb_frame.f_code) if each.offset <= entry.tb_lasti]
     methods = [index for index, each in enumerate(reached) if (each.opname, each.argval) == ("LOAD_ATTR", "execute")]
-    if not methods:
+    following = [each for each in reached[methods[-1] + 1 :] if each.opname != "PUSH_NULL"] if methods else []
+    return following if sum(each.opname.startswith("CALL") for each in following) == 1 else []
+
+
+def _executed_statement(entry: TracebackType) -> str | None:
+    """Return the value of ``sql`` if a frame has stopped at ``….execute(sql, …)``."""
+    arguments = _arguments_of_execute(entry)
+    if not arguments or not arguments[0].opname.startswith(("LOAD_FAST", "LOAD_DEREF")):
         return None
-    following = [each for each in reached[methods[-1] + 1 :] if each.opname != "PUSH_NULL"]
-    calls = [each for each in following if each.opname.startswith("CALL")]
-    if len(calls) != 1 or not following[0].opname.startswith(("LOAD_FAST", "LOAD_DEREF")):
-        return None
-    variable = following[0].argrepr.partition(",")[0]  # one instruction may load two variables
+    variable = arguments[0].argrepr.partition(",")[0]  # one instruction may load two variables
     statement = entry.tb_frame.f_locals.get(variable)
     return statement if isinstance(statement, str) else None

@@ -115,8 +115,8 @@ def _refused(writer: Writer, call: StepCall, name: str, first: NamedStep) -> Ste
     lines = [
         f"{name!r} {again} with equal arguments, and was not started.",
         f"If each call is new work, pass {repeat}. If it must take effect only once, {once}.",
-        f"To execute it this time: {handle}.override('added', {attempted!r})",
         f"To give it the first result: {handle}.override('renamed', {recorded!r}, {attempted!r})",
+        f"To execute it, with a second effect: {handle}.override('added', {attempted!r})",
     ]
     arguments = shown_arguments(call, writer.redactor)
     return StepOutcome(refused=StepMismatch("\n".join(lines), recorded, attempted, equal=True, arguments=arguments))

@@ -8,9 +8,11 @@ import asyncio
 import importlib
 import sqlite3
 import sys
+import threading
 from contextlib import closing, suppress
 
 import pytest
+from support.deadlines import DEADLINE
 from support.planned_agents import planned_agent, planned_pydantic_agent
 from support.processes import wait_until
 
@@ -275,11 +277,19 @@ def test_an_event_is_not_handled_again_until_it_is_resolved(book, bank, finding,
     assert (deliver(), len(bank.calls)) == (result, calls)
 
 
+def resolve_and_retry(run):
+    run.resolve("pay", did_not_happen=True)
+    [item] = run.pending()
+    assert "is resolved as not having happened" in item.text
+    run.retry(item.in_doubt.id)
+
+
 @pytest.mark.parametrize(
     ("settle", "result", "calls"),
     [
         pytest.param(lambda run: run.retry("pay"), "receipt", ["pay", "alert", "pay", "ship"], id="retry"),
         pytest.param(lambda run: run.resolve("pay", value="found"), "found", ["pay", "alert", "ship"], id="value"),
+        pytest.param(resolve_and_retry, "receipt", ["pay", "alert", "pay", "ship"], id="did_not_happen"),
     ],
 )
 def test_the_user_can_give_either_answer_after_an_alert_has_pinned_the_error(book, bank, settle, result, calls):
@@ -436,6 +446,23 @@ def test_a_model_may_correct_but_not_repeat_a_rejected_argument(book, bank, plan
     if [item.kind for item in pending_in(run)] == ["error"]:  # the error has left Pydantic AI's run
         run.resume()
     assert ([item.kind for item in pending_in(run)], bank.calls) == (["approval"], [7])
+
+
+def test_the_user_decides_about_each_of_two_parallel_calls(book, bank):
+    bank.slips = 2
+    both_started = threading.Barrier(2)
+
+    def pay(text: str) -> str:
+        if len(bank.calls) < 2:
+            both_started.wait(DEADLINE)
+        return bank.pay(text)
+
+    run = book.start(planned_pydantic_agent("mail rent + mail tax", mail=pay), "Pay.")
+    for _ in range(2):
+        halt_of(run)
+        [item] = run.pending()
+        run.retry(item.in_doubt.id)
+    assert (run.wait(), sorted(bank.calls)) == ("receipt; receipt", ["rent", "rent", "tax", "tax"])
 
 
 def test_resuming_all_runs_does_not_decide_about_a_call_in_doubt(book, bank):

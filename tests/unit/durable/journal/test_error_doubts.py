@@ -156,6 +156,13 @@ def executes_through_a_library(text):
         return connection.execute(sqlalchemy.text(text))
 
 
+@pytest.mark.parametrize(("method", "expected"), [("execute", "argument"), ("executescript", "other")])
+def test_a_script_may_have_run_in_part(method, expected):
+    with closing(sqlite3.connect(":memory:", check_same_thread=False)) as database:
+        tools = {"execute": lambda: database.execute("selec 1"), "executescript": lambda: database.executescript("x")}
+        assert verdict(tools[method]) == expected
+
+
 def pays_and_logs(text):
     pay()
     with closing(sqlite3.connect(":memory:")) as database:
