@@ -471,6 +471,13 @@ GUARDS = (
         "live/durable/calls/test_doubtful_errors.py::test_other_arguments_need_an_approval_until_one_is_approved",
     ),
     Guard(
+        "doubt: other arguments need an approval unless the error has rejected one",
+        "durable/journal/repeated_calls.py",
+        'return self.call.doubt != "argument" and not self.was_repeated',
+        "return False",
+        "live/durable/calls/test_doubtful_errors.py::test_other_arguments_need_an_approval_until_one_is_approved",
+    ),
+    Guard(
         "doubt: the effect key stays taken",
         "durable/journal/effect_ledger.py",
         'status="unknown", caught=digest_of_error',
