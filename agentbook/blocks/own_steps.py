@@ -13,7 +13,7 @@ result of the first.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from types import CodeType
 from typing import NamedTuple, Protocol
@@ -51,6 +51,8 @@ class OwnSteps:
         self._seen = seen
         self._owners = owners
         self._sites: dict[str, BlockSite] = {}
+        self._latest_at: dict[BlockSite, str] = {}
+        self._overtaken: dict[tuple[BlockSite, BlockSite], bool] = {}
         self._calls: set[tuple[str, str]] = set()
         self._keys: set[str] = set()
         self._shared_with: set[str] = set()  # the cells whose steps this block has called again
@@ -67,15 +69,19 @@ class OwnSteps:
             self._keys.add(call.effect.key)
         self._calls.add(_call_at(site))
         self._sites[call.name] = site
+        self._latest_at[site] = call.name
         self._seen[call.name] = SeenStep(site, self._block)
         if step is None or not self._is_foreign(step, site):
             self._owners[call.name] = self._seen[call.name]
         return site
 
-    def is_overtaken(self, facts: Facts, call: StepLike, name: str) -> bool:
+    def is_overtaken(self, facts: Facts, call: StepLike, name: str, excuse: Callable[[str], None]) -> bool:
         """Return whether an equal step is another block's, and a later effect may have undone it.
 
         A copy of a cell has all of its effects, and so has a cell that repeats the cells above it and adds a step.
+
+        Args:
+            excuse: receives such a step and the other items of its loop, of which the call is no edit.
         """
         step = facts.steps.get(name)
         if step is None or step.marker is None or step.marker.block is None or step.final_record is None:
@@ -83,7 +89,19 @@ class OwnSteps:
         site = self._site_of(call)
         if not self._is_foreign(step, site):
             return False
-        first = step.marker.block
+        # The first item of a loop decides for the others, and so does the user's answer about it.
+        key = step.marker.block, site
+        previous = facts.steps.get(self._latest_at.get(site, ""))
+        if previous is not None and previous.marker is not None and previous.marker.source == "equal":
+            self._overtaken[key] = False
+        if key not in self._overtaken:
+            self._overtaken[key] = self._precedes_other_effect(facts, step, *key)
+            for item, other in facts.steps.items():
+                if self._overtaken[key] and other.first_record.block == step.marker.block:
+                    excuse(item)
+        return self._overtaken[key]
+
+    def _precedes_other_effect(self, facts: Facts, step: NamedStep, first: BlockSite, site: BlockSite) -> bool:
         later = (other for other in facts.steps.values() if other.first_record.seq > step.first_record.seq)
         for other in sorted(later, key=lambda other: other.first_record.seq):
             record = other.first_record

@@ -189,12 +189,11 @@ class _BlockMatcher(StepMatcher):
 
     @override
     def _is_overtaken(self, call: StepCall, name: str, execution: CodeExecution) -> bool:
-        own = cast("UnmatchedInBlock", execution.unmatched).own
+        unmatched = cast("UnmatchedInBlock", execution.unmatched)
         has_ended = not execution.since  # the run can then take no answer, and no new call
-        if own is None or has_ended or not own.is_overtaken(self._named.facts, call, name):
+        if unmatched.own is None or has_ended:
             return False
-        execution.unmatched.match(name)  # so that the call does not look like an edit of that step
-        return True
+        return unmatched.own.is_overtaken(self._named.facts, call, name, unmatched.match)
 
     @override
     def _intent_fields(self, call: StepCall, name: str, function: str, execution: CodeExecution) -> dict[str, object]:

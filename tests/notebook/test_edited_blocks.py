@@ -179,6 +179,24 @@ def test_repeat_locks_the_door_again_in_another_cell(notebook, layout):
     assert notebook.kernel.value("door") == "['locked', 'open', 'locked']"
 
 
+def test_a_loop_over_another_cells_steps_asks_at_most_once(notebook):
+    def loop(*steps):
+        return block(
+            "loop",
+            "for name in 'abc':",
+            *(f"    await run.step({step!r}, door.append, {step!r} + name)" for step in steps),
+        )
+
+    assert not notebook.halts("door = []")
+    assert not notebook.halts(loop("x"), "loop-first")
+    assert not notebook.halts(loop("x", "y"), "loop-second")
+    assert notebook.halts(loop("x", "z"), "loop-third")
+    assert not notebook.halts("book.get('loop').override('renamed', 'x', 'x')")
+    for _ in range(2):
+        assert not notebook.halts(loop("x", "z"), "loop-third")
+    assert notebook.kernel.value("''.join(door)") == "'xaxbxcyaybyczazbzc'"
+
+
 def test_the_saved_file_tells_equal_cells_apart_after_a_restart(notebook):
     cells = [(block("twins", step), f"twin-{number}") for number, step in enumerate((PAY, SHIP, PAY))]
     notebook.save(*cells)

@@ -429,6 +429,7 @@ def clerk(function, *texts, **options):
 @pytest.mark.parametrize(("function", "error"), [("pay", "KeyError"), ("insert", "IntegrityError")])
 def test_other_arguments_need_an_approval_until_one_is_approved(book, bank, function, error):
     run = book.start(clerk(getattr(bank, function), "ada", "Ada", "bob"), "Pay.")
+    assert [item.kind for item in pending_in(run)] == ["approval"]
     [item] = pending_in(run)
     assert ([reason.kind for reason in item.reasons], bank.calls) == (["doubtful_call"], ["ada"])
     assert error in item.reasons[0].text
