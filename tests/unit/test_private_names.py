@@ -107,6 +107,7 @@ STANDARD_LIBRARY = {
     "_thread": "like `_contextvars`, for locks",
     "_thread._local": "like `_contextvars`, for `threading.local`",
     "_queue": "the module by which a recorded `queue.Empty` is named",
+    "_strptime": "the module whose frames a traceback of `datetime.strptime` has",
     "_winapi": "has the constants of Windows for files, and ends a process with a chosen exit code",
     "os.environ._data": "a miss in `os.environ` is slow, and one variable is checked for each record",
     "subprocess.Popen._handle": "Windows needs a process's handle to add the process to a job",
