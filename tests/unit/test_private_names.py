@@ -280,7 +280,7 @@ def installed() -> dict[str, object]:
     capability = Durable.__new__(Durable)
     pydantic_ai.durable_exec.BaseDurabilityCapability.__init__(capability)
     google = genai.Client(api_key="key")
-    private_classes = (contextvars.ContextVar, type(threading.Lock()), queue.Empty)
+    private_classes = (contextvars.ContextVar, type(threading.Lock()), queue.Empty, resolve_name("_strptime:TimeRE"))
     return asyncio.run(create()) | {
         "": having({cls.__module__ for cls in private_classes} | names_in("subprocess").imports),
         "AnyWidget": having(value for value in vars(anywidget.widget).values() if isinstance(value, str)),
