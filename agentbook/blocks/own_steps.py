@@ -87,7 +87,8 @@ class OwnSteps:
         if step is None or step.marker is None or step.marker.block is None or step.final_record is None:
             return False
         site = self._site_of(call)
-        if not self._is_foreign(step, site):
+        is_of_other_program = step.marker.block.program != site.program  # such as the original of a copied notebook
+        if is_of_other_program or not self._is_foreign(step, site):
             return False
         # The first item of a loop decides for the others, and so does the user's answer about it.
         key = step.marker.block, site
@@ -120,8 +121,9 @@ class OwnSteps:
     def _repeats(self, effect: BlockSite, first: BlockSite, site: BlockSite) -> bool:
         """Return whether this block, which calls the step of `first` again, also stands for a later effect."""
         is_of_first_block = (effect.caller, effect.text) == (first.caller, first.text)
-        if is_of_first_block and (first.caller == site.caller or effect.statement == first.statement):
-            return True  # a script enters its run again, or one statement has started both steps
+        is_same_helper = first.statement == site.statement and not self._block.contains(site.statement)
+        if is_of_first_block and (first.caller == site.caller or effect.statement == first.statement or is_same_helper):
+            return True  # a script enters its run again, or one statement or helper has started both steps
         if effect.text == site.text:
             return effect.caller in (first.caller, site.caller)
         return self._block.contains(effect.statement)

@@ -169,12 +169,14 @@ def test_a_third_block_does_not_leave_the_door_unlocked(notebook, form, answer, 
 
 
 @pytest.mark.parametrize("layout", [[[LOCK], [UNLOCK], [LOCK]], [[LOCK], [UNLOCK, LOCK]], [[LOCK, UNLOCK], [LOCK]]])
-def test_repeat_locks_the_door_again_in_another_cell(notebook, layout):
+def test_repeat_in_another_cell_asks_too(notebook, layout):
     name = "repeat-" + "".join(str(len(steps)) for steps in layout)
     cells = [block(name, *steps) for steps in layout]
     assert not notebook.halts("door = []")
     assert [notebook.halts(cell, f"{name}-{n}") for n, cell in enumerate(cells)][-2:] == [False, True]
     cells[-1] = cells[-1].replace("'locked'", "'locked', repeat=True")
+    assert notebook.halts(cells[-1], f"{name}-{len(cells) - 1}")
+    assert not notebook.halts(f"book.get({name!r}).override('added', 'lock')")
     assert not any(notebook.halts(cell, f"{name}-{n}") for n, cell in [*enumerate(cells)] * 2)
     assert notebook.kernel.value("door") == "['locked', 'open', 'locked']"
 
@@ -213,3 +215,35 @@ def test_a_cell_that_repeats_earlier_cells_gets_their_results(notebook):
     assert not notebook.halts(block("growing", "await run.complete()"))
     assert not notebook.halts(block("growing", UNLOCK), "after-the-end")
     assert notebook.kernel.value("door") == "['locked', 'open']"
+
+
+REPEAT = pytest.mark.parametrize(
+    "lock", [LOCK, LOCK.replace("'locked'", "'locked', repeat=True")], ids=["once", "repeat"]
+)
+
+
+@REPEAT
+def test_a_cell_that_calls_the_same_helper_gets_its_results(notebook, lock):
+    name = f"shared-{len(lock)}"
+    assert not notebook.halts(f"door = []\nasync def visit(run):\n    {lock}\n    {UNLOCK}")
+    assert not notebook.halts(block(name, "await visit(run)"), f"{name}-first")
+    assert not notebook.halts(block(name, "await visit(run)", SHIP), f"{name}-second")
+    assert notebook.kernel.value("door") == "['locked', 'open']"
+
+
+@REPEAT
+def test_a_copy_of_the_notebook_gets_the_results_of_the_original(notebook, lock):
+    name = f"saved-as-{len(lock)}"
+    cells = [(block(name, step), f"{name}-{number}") for number, step in enumerate((lock, UNLOCK))]
+    notebook.save(*cells)
+    assert not any(notebook.halts(*cell) for cell in [("door = []", None), *cells])
+    copy = notebook.path.with_name("copy.ipynb")
+    copy.write_bytes(notebook.path.read_bytes())
+    kernel = Kernel(notebook.path.parent, JPY_SESSION_NAME=str(copy))
+    notebook.restart()  # which releases the run
+    try:
+        assert kernel.start().execute(f"{SETUP}door = []").errors == []
+        assert [kernel.execute(source, cellId=id_).errors for source, id_ in cells] == [[], []]
+        assert kernel.value("door") == "[]"
+    finally:
+        kernel.stop()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from agentbook.base import codec
 from agentbook.base.errors import StepMismatch
-from agentbook.base.halt_messages import AGENT_OF_FIRST_RELEASE, handle_code
+from agentbook.base.halt_messages import AGENT_OF_FIRST_RELEASE, NEW_ID_REPEATS, handle_code
 from agentbook.base.ids import OTHER_RUN
 from agentbook.durable.journal.fold import NamedStep
 
@@ -80,7 +80,7 @@ def why_abandoned(step: NamedStep | None) -> str:
 def _explain_cleanup(run: str, cleanup: str, earlier: str, attempted: str) -> list[str]:
     return [
         f"{attempted!r} was not started: {cleanup!r} has cleaned up after an error, and may have undone {earlier!r}.",
-        f"If it has, do the work again under a new run id, because this run would replay {earlier!r}.",
+        f"If it has, this run cannot continue, because it would replay {earlier!r}. {NEW_ID_REPEATS}",
         f"If it has not: {handle_code(run)}.override('added', {attempted!r})",
     ]
 

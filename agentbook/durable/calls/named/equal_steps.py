@@ -114,7 +114,7 @@ def _refused(writer: Writer, call: StepCall, name: str, first: NamedStep) -> Ste
     again = "is called a second time" if attempted in (name, call.asked) else f"calls the function of {attempted!r}"
     lines = [
         f"{name!r} {again} with equal arguments, and was not started.",
-        f"If each call is new work, pass {repeat}. If it must take effect only once, {once}.",
+        f"Within one workflow or block, {repeat} executes each call. If it must take effect only once, {once}.",
         f"To give it the first result: {handle}.override('renamed', {recorded!r}, {attempted!r})",
         f"To execute it, with a second effect: {handle}.override('added', {attempted!r})",
     ]

@@ -307,3 +307,15 @@ async def test_a_crash_while_a_call_takes_the_first_result_does_not_execute_it(b
         with pytest.raises(JournalError, match="died"):
             await in_block(book, twice)
     assert (await in_block(book, twice), done) == (7, ["pay"])
+
+
+async def test_the_halt_of_a_block_shows_an_error_that_its_code_has_raised_since(book, act):
+    async def mailing(run):
+        try:
+            return [await run.step("mail", act, "ada") for _ in range(2)]
+        finally:
+            raise OSError("the log is full")
+
+    with pytest.raises(StepMismatch) as refused:
+        await in_block(book, mailing)
+    assert "OSError: the log is full" in "".join(traceback.format_exception(refused.value))
