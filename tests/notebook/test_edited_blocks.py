@@ -181,6 +181,18 @@ def test_repeat_in_another_cell_asks_too(notebook, layout):
     assert notebook.kernel.value("door") == "['locked', 'open', 'locked']"
 
 
+@pytest.mark.parametrize(("answer", "locks"), [("'added', 'lock'", 4), ("'renamed', 'lock·2', 'lock'", 2)])
+def test_one_answer_covers_a_loop_with_repeat(notebook, answer, locks):
+    name = f"twice-{locks}"
+    twice = block(name, "for _ in range(2):", "    " + LOCK.replace("'locked'", "'locked', repeat=True"))
+    cells = [(cell, f"{name}-{number}") for number, cell in enumerate((twice, block(name, UNLOCK), twice))]
+    assert not notebook.halts("door = []")
+    assert [notebook.halts(*cell) for cell in cells] == [False, False, True]
+    assert not notebook.halts(f"book.get({name!r}).override({answer})")
+    assert not any(notebook.halts(*cell) for cell in cells * 2)
+    assert notebook.kernel.value("door.count('locked')") == str(locks)
+
+
 def test_a_loop_over_another_cells_steps_asks_at_most_once(notebook):
     def loop(*steps):
         return block(
@@ -218,7 +230,7 @@ def test_a_cell_that_repeats_earlier_cells_gets_their_results(notebook):
 
 
 REPEAT = pytest.mark.parametrize(
-    "lock", [LOCK, LOCK.replace("'locked'", "'locked', repeat=True")], ids=["once", "repeat"]
+    "lock", [LOCK, LOCK.replace("'locked'", "'locked', repeat=True")], ids=["plain", "repeat"]
 )
 
 
