@@ -32,7 +32,7 @@ class Block(Protocol):
 
     def site(self, code: CodeType | None, line: int, function: str) -> BlockSite: ...
     def relation(self, earlier: BlockSite, now: BlockSite, seen: object) -> BlockRelation: ...
-    def contains(self, statement: str) -> bool: ...
+    def contains(self, statement: str, code: CodeType | None, line: int) -> bool: ...
 
 
 class SeenStep(NamedTuple):
@@ -121,12 +121,12 @@ class OwnSteps:
     def _repeats(self, effect: BlockSite, first: BlockSite, site: BlockSite) -> bool:
         """Return whether this block, which calls the step of `first` again, also stands for a later effect."""
         is_of_first_block = (effect.caller, effect.text) == (first.caller, first.text)
-        is_same_helper = first.statement == site.statement and not self._block.contains(site.statement)
-        if is_of_first_block and (first.caller == site.caller or effect.statement == first.statement or is_same_helper):
-            return True  # a script enters its run again, or one statement or helper has started both steps
+        if is_of_first_block and (first.caller == site.caller or effect.statement == first.statement):
+            return True  # a script enters its run again, or one statement has started both steps
         if effect.text == site.text:
             return effect.caller in (first.caller, site.caller)
-        return self._block.contains(effect.statement)
+        code, line = calling_line.get() if is_of_first_block else (None, 0)
+        return self._block.contains(effect.statement, code, line)
 
     def _is_foreign(self, step: NamedStep, site: BlockSite) -> bool:
         record = step.first_record

@@ -95,9 +95,11 @@ class ExecutingBlock:
             function=short_digest(function),
         )
 
-    def contains(self, statement: str) -> bool:
-        """Return whether the text of this block has the statement with this digest."""
-        return statement in self._statements
+    def contains(self, statement: str, code: CodeType | None, line: int) -> bool:
+        """Return whether this block, or the helper that calls a step for it at a line of `code`, has a statement."""
+        if statement in self._statements:
+            return True
+        return code is not None and code is not self._code and statement in source_of(code).in_function_at(line)
 
     def relation(self, earlier: BlockSite, now: BlockSite, seen: object) -> BlockRelation:
         """Compare the sites of an earlier step and of a new one.

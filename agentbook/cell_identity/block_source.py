@@ -37,6 +37,7 @@ class BlockSource:
         self._statements = _statements_in(tree)
         self.is_known = bool(self._statements)
         self._calls: dict[int, str] = {}
+        self._functions: dict[int, frozenset[str]] = {}
         self._blocks: dict[int, BlockDigests] = {}
 
     def statement_at(self, line: int) -> str:
@@ -56,6 +57,13 @@ class BlockSource:
             text = self._digest_of_line(line) if own is None else _digest(own)
             self._blocks[line] = BlockDigests(text, _digests_in(spanning[-1:]), _digests_in(others))
         return self._blocks[line]
+
+    def in_function_at(self, line: int) -> frozenset[str]:
+        """Return the digests of the statements of the innermost coroutine function that spans a line."""
+        if line not in self._functions:
+            functions = (each for each in self._statements if isinstance(each, ast.AsyncFunctionDef))
+            self._functions[line] = _digests_in([each for each in functions if _spans(each, line)][-1:])
+        return self._functions[line]
 
     def _digest_of_line(self, line: int) -> str:
         return short_digest(f"{self.digest} {line}")

@@ -259,3 +259,9 @@ def test_a_copy_of_the_notebook_gets_the_results_of_the_original(notebook, lock)
         assert kernel.value("door") == "[]"
     finally:
         kernel.stop()
+
+
+def test_a_cell_that_calls_one_of_two_helpers_again_asks(notebook):
+    assert not notebook.halts(f"door = []\nasync def lock(run):\n    {LOCK}\nasync def unlock(run):\n    {UNLOCK}")
+    assert not notebook.halts(block("helpers", "await lock(run)", "await unlock(run)"), "helpers-first")
+    assert notebook.halts(block("helpers", "await lock(run)"), "helpers-second")
