@@ -168,7 +168,11 @@ class Case:
 
         def is_at_rest(run):
             self.work()
-            return run.status in (*TERMINAL, "halted") or (run.status == "waiting" and run.pending(0))
+            status = run.status
+            if status != "waiting":
+                return status in (*TERMINAL, "halted")
+            # Directly after an answer, a run still reads "waiting", and lists only the calls that do not block it.
+            return any(item.kind != "unknown" for item in run.pending(0))
 
         for run in self.runs.values():
             wait_until(lambda run=run: is_at_rest(run))
