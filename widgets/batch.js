@@ -3,6 +3,7 @@
 import { inert, make } from "./dom.js";
 import { Footer } from "./footer.js";
 import { GraphTab } from "./graph.js";
+import { ReviewButtons } from "./review.js";
 import { Channel, RunTable } from "./run_table.js";
 import { keep, keptFor, rendering } from "./shell.js";
 import { Tabs } from "./tabs.js";
@@ -21,10 +22,12 @@ class BatchCard {
     this.tries = make("span", { class: "ab-batch-tries", hidden: true }, this.previous, this.position, this.next);
     this.progress = make("progress", { "aria-label": "Progress" });
     this.summary = make("div");
+    this.review = new ReviewButtons((message) => this.channel.send(message), "Keep these answers");
     /** @type {RunTable<ab.Batch["lines"][number]>} */
     this.table = new RunTable(this.channel, "Filter the rows", (line) => line.cells.map(inert));
     this.sample = make("div", { class: "ab-averages" });
-    this.tablePane = make("div", { role: "tabpanel", "aria-label": "Table" }, this.summary, this.table.root);
+    this.tablePane = make("div", { role: "tabpanel", "aria-label": "Table" });
+    this.tablePane.append(this.summary, this.review.root, this.table.root);
     this.graphPane = make("div", { role: "tabpanel", "aria-label": "Graph" }, this.sample);
     this.footer = new Footer(model, (message, done) =>
       this.channel.send(message, (reply) => done(reply.message, reply)),
@@ -73,6 +76,7 @@ class BatchCard {
     this.root.setAttribute("aria-label", `Batch: ${card.title}`);
     this.head.replaceChildren(...inert(card.head));
     this.summary.replaceChildren(...inert(card.summary));
+    this.review.show(card.question);
     this.progress.hidden = card.fraction === null;
     this.progress.value = card.fraction;
     if (!this.table.filter.matches(":focus")) this.table.filter.value = card.text;

@@ -2,6 +2,7 @@
 // of other tries. `agentbook/views/tries.py` describes a frame's `tries`.
 
 import { bdi, inert, make } from "./dom.js";
+import { ReviewButtons } from "./review.js";
 
 const OTHER_EFFECTS = "Only other tries made these calls. Nothing was undone.";
 const DISMISS = "Removes the call from this list. New calls then no longer need an approval because of it.";
@@ -33,11 +34,13 @@ export class Tries {
     this.back = this.link("Back to the original", "show_original");
     this.update = this.link("Update", "update");
     Object.assign(this.update, { className: "ab-update", title: UPDATE });
+    this.review = new ReviewButtons(this.send, "Keep this answer");
     this.notice = make("div", { role: "status" });
     this.bar = make(
       "div",
       { class: "ab-bar ab-news", hidden: true },
       this.notice,
+      this.review.root,
       this.update,
       this.newest,
       this.fork,
@@ -107,9 +110,10 @@ export class Tries {
     this.menuItem.hidden = place !== this.menuItem;
     this.newest.hidden = !tries?.is_outdated;
     this.update.hidden = !frame.update;
+    this.review.show(frame.question);
     this.fork.hidden = !fork;
     this.back.hidden = !original;
-    this.bar.classList.toggle("ab-why", !lead && !news);
+    this.bar.classList.toggle("ab-why", !lead && !news && !frame.question);
     this.bar.hidden = !this.notice.textContent.trim() && !this.bar.querySelector("button:not([hidden])");
     if (differs((each) => [each.state, each.ended]))
       this.showComparison(!this.comparison.hidden && !this.compare.hidden);

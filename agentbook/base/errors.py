@@ -12,6 +12,7 @@ The package exports the unmarked classes. The classes marked with ``·`` are int
     ├── ConfigError                     an invalid setting, id or declaration
     │   └── MissingExtra ·
     ├── UsageError                      a call in the wrong place or state
+    │   ├── AnswerInDoubt               a finished answer may be out of date, and you must decide
     │   └── NotFound
     │       └── RunNotFound
     ├── OperationRejected               the run's state forbids the operation; see `reason`
@@ -117,6 +118,7 @@ if TYPE_CHECKING:
 __all__ = [
     "AgentbookError",
     "AlreadyDone",
+    "AnswerInDoubt",
     "ConfigError",
     "Failure",
     "Fenced",
@@ -214,6 +216,20 @@ def _installation_advice(extra: str) -> str:
 
 class UsageError(AgentbookError):
     """A valid call was made in the wrong place or state. The message says what to do instead."""
+
+
+class AnswerInDoubt(UsageError):
+    """Finished work has run again, and only you can tell whether its recorded answer still holds.
+
+    The message says what differs, and how to keep or update the answer. No effect was repeated.
+
+    Attributes:
+        runs: the ids of the runs whose answers are in doubt.
+    """
+
+    def __init__(self, message: str, runs: Sequence[str] = ()) -> None:
+        super().__init__(message)
+        self.runs = list(runs)
 
 
 class NotFound(UsageError):

@@ -70,9 +70,7 @@ def visitor() -> str:
 
 def why_no_check() -> str:
     """Return why the executing code never reads again for a finished answer, as a clause; empty if it does."""
-    if visitor():
-        return "the notebook is served as an application"
-    return "a program executes the notebook" if is_unattended() else ""
+    return "the notebook is served as an application" if visitor() else ""
 
 
 def is_unattended() -> bool:

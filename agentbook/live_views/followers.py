@@ -11,7 +11,7 @@ import logging
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -28,7 +28,7 @@ from agentbook.book.waiting import breakpoints
 from agentbook.durable.journal.payloads import filled_to_show, references
 from agentbook.durable.journal.records import Record, decode
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.durable.runs.snapshots import Review, RunSnapshot
 from agentbook.history.feed import Subscriber
 from agentbook.history.previews import Preview
 from agentbook.history.run_history import History
@@ -459,6 +459,7 @@ class LiveChat(LiveView):
 
     Attributes:
         in_flight: what the calls that are not recorded yet have streamed. Any thread may read it.
+        reviews: as in `RunSnapshot`.
     """
 
     def __init__(self, live: LiveRun, *, with_tries: bool = True) -> None:
@@ -470,6 +471,8 @@ class LiveChat(LiveView):
         self._input: JsonValue = None
         self._unfilled: deque[Record] = deque()  # records whose large values have not been fetched
         self.in_flight: tuple[InFlight, ...] = ()
+        self.reviews: Mapping[str, Review] = {}
+        self._published_reviews = self.reviews
         self._drafts = Drafts(live.histories)
         self._no_holder = False
         self._shown_drafts: tuple[Draft, ...] = ()
@@ -507,6 +510,8 @@ class LiveChat(LiveView):
         if _withdrawn(chat) != _withdrawn(self.chat):
             self.live.wake()  # a notebook's saved copy of the card still has the text
         self.chat = chat
+        is_same &= self.reviews == self._published_reviews
+        self._published_reviews = self.reviews
         return [] if is_same else [CHAT_CHANGED]
 
     @property
@@ -564,6 +569,7 @@ class LiveChat(LiveView):
         return [*changed, *self._show_drafts(self._render_drafts())]
 
     async def reload(self, run: RunSnapshot) -> None:
+        self.reviews = run.reviews
         await self._load_pending(run)
         try:
             if self._input is None:

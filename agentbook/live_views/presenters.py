@@ -92,6 +92,7 @@ class CardPresenter:
         self._send = send
         self._chat = views.chat
         self._frame = frame or (lambda: views.chat.chat.frame)
+        self._reviews = self._chat.reviews
         self._tabs = {
             "timeline": TimelinePresenter(lambda message: send({**message, "part": "timeline"}), views.timeline),
             "graph": GraphPresenter(lambda message: send({**message, "part": "graph"}), views.timeline),
@@ -102,6 +103,7 @@ class CardPresenter:
         await self._chat.ready()
         self._chat.flush()
         self._exchange = self._current_exchange()
+        self._reviews = self._chat.reviews
         self._inactive_state = inactive_state(self._chat.chat, self._message, waits=self._waits)
         self._chat.listen(id(self), self._update)
         self._send_all([self._snapshot(request)])
@@ -115,6 +117,11 @@ class CardPresenter:
 
     def _update(self, changes: list[Message]) -> None:
         """Send what has changed in this card's exchange."""
+        if self._reviews != self._chat.reviews:  # the frame has the question
+            self._reviews = self._chat.reviews
+            self._exchange = self._current_exchange()
+            self._send_all([self._snapshot()])
+            return
         if CHAT_CHANGED in changes and self._may_have_changed():
             old = self._exchange
             self._exchange = self._current_exchange()

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from agentbook.base.ids import OPENING, try_id, try_number
 from agentbook.book.tries import OtherEffect, TryReuse, can_have_tries, reuse_of, tries_among
-from agentbook.durable.calls.rereads import Checked, WhyNotRun, why_kept
+from agentbook.durable.calls.rereads import Checked, WhyNotRun
 from agentbook.durable.journal.approval_requests import argument_lines
 from agentbook.durable.journal.call_sources import read_source
 from agentbook.durable.runs import storage
@@ -241,7 +241,7 @@ def _remark(call: Call, reuse: TryReuse) -> str:
     if call.source in reuse.edited_effects:
         remarks.append(words.edited_effect(call.name))
     if call.kept:
-        remarks.append(why_kept(visible(call.name, 60), call.kept).replace("`", ""))
+        remarks.append("It failed in this try, which has used the result of an earlier one.")
     return " ".join(remarks)
 
 
@@ -252,7 +252,7 @@ def _reads(calls: Sequence[Call]) -> Checked:
         code = code_of(call)
         if call.kind == "tool" and call.is_copied and code is not None and code.read_only:
             not_run[call.name] = "cached"
-    return Checked(kept={call.name: call.kept for call in calls if call.kept}, not_run=not_run)
+    return Checked(not_run=not_run)
 
 
 def _is_reused(call: Call) -> bool:

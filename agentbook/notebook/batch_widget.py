@@ -3,7 +3,7 @@
 
 Each change sends the whole card (`BatchCard.to_message`), unasked: a request would wait behind the cell that calls
 `Book.map`. A view sends ``snapshot``, ``more``, ``find`` with a ``text``, ``open`` with a ``run``, ``try`` with a
-``number``, ``graph`` and ``export``. The saved copy always shows the newest try.
+``number``, ``graph``, ``export``, and the buttons of `widgets/review.js`. The saved copy always shows the newest try.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from agentbook.base.errors import UsageError
 from agentbook.book import Book
 from agentbook.book.batches.batch import Batch
 from agentbook.book.batches.page import render_page
+from agentbook.book.batches.row_checks import decide_for_rows
 from agentbook.book.batches.rows import read_earlier_try
 from agentbook.book.run import timelines_of
 from agentbook.notebook.widgets import RunTableWidget
@@ -88,6 +89,8 @@ class BatchWidget(RunTableWidget):
             case "graph":
                 drawn = await asyncio.to_thread(self._draw)
                 self.send({**drawn, "id": message.get("id")})
+            case "keep_answer" | "update" | "allow_hosts" as button:
+                await decide_for_rows(self._book.core.connection, self._batch, str(button))
             case "more":
                 self._limit += _MORE_ROWS
             case "try":

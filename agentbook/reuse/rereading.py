@@ -9,7 +9,7 @@ from pydantic import JsonValue
 
 from agentbook.base import codec
 from agentbook.durable.calls.gate import NewCall, NewStep, Use
-from agentbook.durable.journal.records import Finding
+from agentbook.durable.calls.rereads import DifferentRead
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.tool_results import error_info
 from agentbook.durable.journal.wrapped_errors import serialized_error
@@ -20,7 +20,7 @@ class ReadComparison:
     """One read, and the equal one that is recorded.
 
     Args:
-        other_sides: in a check, the equal reads that an effect separates from `recorded`.
+        other_sides: the equal reads that an effect separates from `recorded`.
     """
 
     def __init__(self, call: NewCall, recorded: OriginalCall, other_sides: Iterable[OriginalCall] = ()) -> None:
@@ -40,11 +40,23 @@ class ReadComparison:
         redacted = cast("dict[str, JsonValue]", redactor.value(fields))
         return OriginalCall.model_validate({**identity, **redacted, "changed": changed})
 
-    def finding(self, now: OriginalCall) -> Finding | None:
+    def difference(self, now: OriginalCall) -> DifferentRead | None:
         """Return how an outcome differs. None if it is the recorded one, or one that a recorded effect explains."""
-        if any(self._is_equal(now, known) for known in (self._recorded, *self._other_sides)):
+        recorded = self._recorded
+        if any(self._is_equal(now, known) for known in (recorded, *self._other_sides)):
             return None
-        return "fails" if self._error(now) and not self._error(self._recorded) else "changed"
+        finding = "fails" if self._error(now) and not self._error(recorded) else "changed"
+        _, tool, arguments = recorded.signature
+        part = "content" if self._field(now, "content") else "output"
+        changed: JsonValue = {name: str(value) for name, value in (now.changed or {}).items()}
+        digest = codec.digest([self._error(now), self._field(now, part), now.shown, changed])
+        return DifferentRead(tool, finding, arguments, digest, self._shown(recorded), self._shown(now))
+
+    def _shown(self, call: OriginalCall) -> object:
+        error = self._error(call)
+        if isinstance(error, dict):
+            return f"{error.get('type')}: {error.get('message')}"
+        return error or codec.plain(self._field(call, "output"))
 
     def _is_equal(self, one: OriginalCall, other: OriginalCall) -> bool:
         """Compare what a model or the user gets from two calls. Printed text is left out, as it often has timings."""

@@ -1,16 +1,16 @@
-"""The line of a card on the reads behind its answer: what a check has found, or what a new try has kept."""
+"""The line of a card on the reads behind its answer: what a check has found, or what it asks."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from html import escape
 
-from agentbook.durable.calls.rereads import Checked, why_kept
+from agentbook.durable.calls.rereads import AnswerDoubt, Checked, in_words
 from agentbook.views.untrusted_text import sentence, visible
 
 _MOST_NAMED = 4
-_MOST_KEPT = 2
+_LONGEST_QUESTION = 1500
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,29 +22,54 @@ class ReadsLine:
     may_be_outdated: bool = field(compare=False)
 
 
+@dataclass(frozen=True, slots=True)
+class Buttons:
+    """The answers to a question about a recorded answer. `allow` is the label of the button that allows hosts."""
+
+    keep: bool = False
+    update: bool = False
+    allow: str = ""
+
+
+def buttons_for(doubts: Sequence[AnswerDoubt]) -> Buttons:
+    hosts = dict.fromkeys(doubt.host for doubt in doubts if doubt.host)
+    is_compared = all(doubt.token for doubt in doubts)
+    return Buttons(is_compared, is_compared, f"Allow {listed(hosts, '')}" if hosts else "")
+
+
+def question_line(doubts: Sequence[AnswerDoubt], subject: str = "This answer") -> ReadsLine:
+    """Say why an answer is in doubt."""
+    parts = {"ab-stale": f"⚠ {subject} may be out of date.", "ab-doubts": _in_words(doubts)}
+    return _line(parts, may_be_outdated=True)
+
+
 def reads_line(checked: Checked, *, is_recorded: bool) -> ReadsLine:
-    """Put findings into words. A new try only warns here, because its own line names the reads that it has reused."""
-    errors = {tool: sentence(error, 120).replace("`", "'") for tool, error in checked.errors.items()}
-    warnings = [why_kept(_name(tool), finding, errors.get(tool, "")) for tool, finding in checked.kept.items()]
-    if len(warnings) > _MOST_KEPT + 1:
-        warnings[_MOST_KEPT:] = [f"{len(warnings) - _MOST_KEPT} more tools also differ."]
-    if checked.why_not:
-        warnings.append(f"Not checked, because {sentence(checked.why_not, 400).rstrip('.')}.")
-    needs_advice = checked.kept or (is_recorded and "code" in checked.not_run.values())
+    """Put findings into words. A new try has none here, because its own line names the reads that it has reused."""
+    needs_advice = checked.doubts or (is_recorded and "code" in checked.not_run.values())
+    differences = [doubt.model_copy(update={"advice": ""}) for doubt in checked.doubts]
     parts = {
-        "ab-stale": f"⚠ {' '.join(warnings)}" if warnings else "",
+        "ab-stale": checked.why_not and f"⚠ Not checked, because {sentence(checked.why_not, 400).rstrip('.')}.",
+        "ab-kept": f"You have kept this answer. {_in_words(differences)}" if differences else "",
         "ab-checked": " ".join(_findings(checked)) if is_recorded else "",
         "ab-how-to": "To update, use --reread or reread=True." if needs_advice else "",
     }
+    return _line(parts, may_be_outdated=checked.may_be_outdated)
+
+
+def _in_words(doubts: Sequence[AnswerDoubt]) -> str:
+    return sentence(in_words(doubts), _LONGEST_QUESTION)
+
+
+def _line(parts: Mapping[str, str], *, may_be_outdated: bool) -> ReadsLine:
     html = " ".join(f'<span class="{kind}">{with_code(text, "`")}</span>' for kind, text in parts.items() if text)
-    return ReadsLine(html, " ".join(filter(None, parts.values())), checked.may_be_outdated)
+    return ReadsLine(html, " ".join(filter(None, parts.values())), may_be_outdated)
 
 
 def _findings(checked: Checked) -> list[str]:
     sentences: list[str] = []
     if checked.same:
         sentences.append(f"Checked: {listed(checked.same)} returned the same.")
-    elif not (checked.why_not or checked.kept):
+    elif not (checked.why_not or checked.doubts):
         sentences.append("Checked: the code makes the same calls.")
     effects = [tool for tool, why in checked.not_run.items() if why == "effect"]
     others = [tool for tool in checked.not_run if tool not in effects]

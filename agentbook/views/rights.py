@@ -46,6 +46,7 @@ WIDGET_RIGHTS: dict[str, ViewRight] = {
     **dict.fromkeys(("here", "no_assets", "saved", "snapshot", "table", "graph", "hide"), "read"),
     **dict.fromkeys(("more", "find", "batch", "open", "try", "show_try", "show_newest"), "read"),
     **dict.fromkeys(("show_original", "show_fork", "run_again", "update", "resume_all", "cancel_all"), "run"),
+    **dict.fromkeys(("keep_answer", "allow_hosts"), "run"),
     "export": "run",
     "abandoned": "run",
     **dict.fromkeys(("begin", "continue", "kill", "freeze", "take_over", "wake"), "run"),  # the crash laboratory

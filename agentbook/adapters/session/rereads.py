@@ -14,15 +14,18 @@ from agentbook.adapters.session.tools import SessionTools
 from agentbook.agents.worker.event_loops import within_run
 from agentbook.base import codec
 from agentbook.base.errors import NotStarted
+from agentbook.base.ids import OPENING
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.book.runtime.front_end import KernelCell, front_end_of_caller
 from agentbook.book.waiting.enclosing_runs import enclosing_run
 from agentbook.cell_identity.marimo_cells import marimo_mode
 from agentbook.cell_identity.origin import why_no_check
-from agentbook.durable.calls.rereads import Finding, why_kept
-from agentbook.durable.journal.error_locations import warn
+from agentbook.durable.calls.rereads import OWN_EFFECT, DifferentRead, doubts_about
 from agentbook.durable.journal.tool_results import error_info
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.models.model import is_replaying
+from agentbook.reuse import reviews
 from agentbook.reuse.forks import fork_of
 
 
@@ -44,30 +47,50 @@ class RepeatedRead(NamedTuple):
     seq: int
     recorded: str
     fresh: str
-    finding: Finding | None
+    difference: DifferentRead | None
     work: Work[AdapterResult]
 
 
 class Rereads:
-    """Compares reads with their recorded outcomes, and reports those whose recorded outcome is used nevertheless.
+    """Compares reads with their recorded outcomes, and asks about those that differ and are not used.
 
     Attributes:
         is_interactive: the caller is an interactive cell, so reads without ``cache=True`` run again.
         is_forced: the caller has passed ``reread=True``, so all reads run again.
+        keeps: the caller has passed ``keep=True``, so no read runs again.
     """
 
     def __init__(self, steps: SessionSteps, tools: SessionTools) -> None:
         self.is_interactive = False
         self.is_forced = False
+        self.keeps = False
+        self._options = reviews.Options("pass keep=True", "pass reread=True once")
         self._steps = steps
         self._tools = tools
         self._effects: list[int] = []
         self._kept: list[RepeatedRead] = []
+        self._unsettled: RunSnapshot | None = None
 
     @property
     def is_wanted(self) -> bool:
         is_copied = is_replaying() or fork_of(self._steps.run.journal) is not None
-        return (self.is_interactive or self.is_forced) and not is_copied
+        return (self.is_interactive or self.is_forced) and not (is_copied or self.keeps)
+
+    async def begin(self) -> RunSnapshot:
+        """Apply the user's decision about the run's recorded answer, and return the run. Call it on the run's loop."""
+        connection = self._steps.run.journal.writer.connection
+        run = (await storage.require(connection, self._steps.run.id)).snapshot
+        if self.keeps:
+            await reviews.keep_open(connection, run, OPENING)
+        self.is_forced |= self.is_wanted and reviews.wants_update(run, OPENING)
+        self._unsettled = run if self.is_wanted else None
+        return run
+
+    async def begin_final(self) -> None:
+        """Like `begin`, for a run that has completed, and so cannot take new results."""
+        if self.is_wanted or self.keeps:
+            self._options = reviews.Options("pass keep=True", "fork the run with fork(at=…), and use the fork's id")
+            await self._steps.on_run_loop(self.begin)
 
     async def run(self, call: AdapterCall, work: Work[AdapterResult]) -> RepeatedRead | None:
         """Run a recorded read again without recording it. Return None for a call that keeps its outcome unchecked."""
@@ -86,9 +109,11 @@ class Rereads:
             by_content = before.content is not None
             recorded = _digest(step.value.value, by_content=by_content)
             has_failed = before.error is not None
+            was = _shown(before)
         elif step.error is not None:
             recorded = codec.digest([step.error.error.type, step.error.error.message])
             has_failed = True
+            was = f"{step.error.error.type}: {step.error.error.message}"
         else:
             return None
 
@@ -97,6 +122,7 @@ class Rereads:
             fresh = _digest(self._steps.redactor.value(codec.encode(stored)), by_content=by_content)
             result = as_steps.loaded_result(stored)
             fails = result.error is not None
+            now = self._steps.redactor.value(_shown(result))
             repeat = returning(result)
         except NotStarted:
             raise
@@ -104,26 +130,39 @@ class Rereads:
             info = error_info(error)
             fresh = codec.digest([info.type, self._steps.redactor.text(info.message)])
             fails = True
+            now = f"{info.type}: {self._steps.redactor.text(info.message)}"
             repeat = partial(_raise, error)
-        finding = None
+        arguments = digest(call.input)
+        difference = None
         if fresh != recorded:
             finding = "fails" if fails and not has_failed else "changed"
-        return RepeatedRead(call.name, digest(call.input), step.first_record.seq, recorded, fresh, finding, repeat)
+            difference = DifferentRead(call.name, finding, f"{arguments} {recorded}", fresh, was, now)
+        return RepeatedRead(call.name, arguments, step.first_record.seq, recorded, fresh, difference, repeat)
 
     def keep(self, read: RepeatedRead) -> None:
         """Note that the loop receives the recorded outcome of a read."""
         self._kept.append(read)
 
-    def report(self, advice: str) -> None:
-        """Warn once about each tool whose kept read differs now. `advice` says how to get a new answer."""
-        stale: dict[str, Finding] = {
-            read.tool: read.finding for read in self._kept if read.finding and not self._is_explained(read)
-        }
-        for tool, finding in stale.items():
-            if finding == "changed" and not self._effects:
-                warn(f"`{tool}` now returns something else, but run {self._steps.run.id} has ended. {advice}")
-            else:
-                warn(f"{why_kept(tool, finding)} {advice}")
+    @property
+    def is_settled(self) -> bool:
+        return self._unsettled is None
+
+    async def settle(self) -> None:
+        """Ask about the kept reads that differ now. Call it before the loop answers, or records anything new.
+
+        Raises:
+            AnswerInDoubt: The user has not kept the answer in spite of them.
+        """
+        run = self._unsettled
+        if run is None:
+            return
+        different = [read.difference for read in self._kept if read.difference and not self._is_explained(read)]
+        doubts = doubts_about(different, OWN_EFFECT if self._effects else "")
+        connection = self._steps.run.journal.writer.connection
+        asked = await self._steps.on_run_loop(reviews.ask, connection, run, OPENING, doubts)
+        if asked:
+            raise reviews.refusal(f"The answer of run {run.run}", [run.run], asked, self._options)
+        self._unsettled = None
 
     def _is_explained(self, read: RepeatedRead) -> bool:
         """Return True if an equal call has recorded the fresh result on the other side of an effect."""
@@ -133,6 +172,12 @@ class Rereads:
             if is_equal and any(first < effect < last for effect in self._effects):
                 return True
         return False
+
+
+def _shown(result: AdapterResult) -> JsonValue:
+    if result.error is not None:
+        return f"{result.error.type}: {result.error.message}"
+    return codec.plain(codec.encode(result.output))
 
 
 def _digest(stored: JsonValue, *, by_content: bool) -> str:

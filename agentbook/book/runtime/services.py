@@ -89,7 +89,7 @@ class Runtime:
         pauses: For the id of each book that a crash laboratory runs in a child, whether that child is paused now.
         last_run: See `Book`.
         run_of_cell: The id of the run that each notebook cell last started or found again, by `Origin.starter`.
-        kept_reads: For each try and message whose answer a check has left as it was, the reads that differed.
+        unchanged_tries: The tries that a check has left as they were.
         cell_messages: The messages that each conversation's newest handle of a cell follows, by its first try's id.
         cleanups: The tasks that are dropping the values of old tries.
         last_writers: The writers that existed when the book began to close.
@@ -112,7 +112,7 @@ class Runtime:
     pauses: dict[str, Callable[[], bool]] = field(default_factory=dict[str, Callable[[], bool]])
     last_run: str | None = None
     run_of_cell: dict[str, str] = field(default_factory=dict[str, str])
-    kept_reads: dict[str, dict[str, list[str]]] = field(default_factory=dict[str, dict[str, list[str]]])
+    unchanged_tries: set[str] = field(default_factory=set[str])
     cell_messages: dict[str, set[str]] = field(default_factory=dict[str, set[str]])
     cleanups: set[asyncio.Task[None]] = field(default_factory=set[asyncio.Task[None]])
     last_writers: list[Writer] = field(default_factory=list[Writer])

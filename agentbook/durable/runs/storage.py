@@ -117,6 +117,17 @@ async def change(connection: Connection, run: str, changed: Callable[[RunSnapsho
             return saved
 
 
+async def amend(connection: Connection, run: str, changed: Callable[[RunSnapshot], RunSnapshot]) -> None:
+    """Like `change`, even if the run has ended. A purged run stays empty."""
+    while True:
+        current = await load(connection, run)
+        if current is None or current.snapshot.status == "purged":
+            return
+        updated = changed(current.snapshot)
+        if updated == current.snapshot or await save(connection, updated, current.seq):
+            return
+
+
 async def note_redactions(connection: Connection, run: str, new: Redactions) -> Redactions:
     """Add redactions to a run's snapshot, even if the run has ended. Return those that it had before."""
     while True:

@@ -14,6 +14,7 @@ import sys
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import asdict
 from datetime import date
 from decimal import Decimal
 from enum import Enum
@@ -28,6 +29,7 @@ from agentbook.views.batch.answer_columns import WHOLE, AnswerColumns, Fields, P
 from agentbook.views.batch.results import BatchRow, Results, Score
 from agentbook.views.comparison import in_html, in_text, word_diff
 from agentbook.views.html import breakable, figure
+from agentbook.views.reads import ReadsLine, buttons_for, question_line
 from agentbook.views.tries import because, hint
 from agentbook.views.untrusted_text import clipped, gist, sentence, visible
 from agentbook.views.values import word_for_empty
@@ -152,6 +154,8 @@ class BatchCard:
             size = f"{done:,} of {size}"
         if tally.unchecked and not tally.is_over:
             return joined(plural(total, self._noun), f"checking the recorded answers, {tally.unchecked:,} left")
+        if tally.doubts:
+            return joined(plural(total, self._noun), words.NEEDS_YOU)
         parts = [size]
         if tally.counts["earlier"] and not self._is_compared and self._tries == 1:
             parts.append(f"{tally.counts['earlier']:,} from before")
@@ -255,6 +259,7 @@ class BatchCard:
             limit = self._count_unfolded(found, limit)
         shown = found[:limit] + [row for row in found[limit:] if row.run in opened]
         hidden = [row for row in found[limit:] if row.run not in opened]
+        doubts = self._batch.tally.all_doubts
         lines: list[object] = []
         for row in shown:
             cells = [cell.to_html() for cell in self._cells(row, layout)]
@@ -264,6 +269,7 @@ class BatchCard:
             "title": self.title,
             "head": self._head(""),
             "summary": self._summary(),
+            "question": asdict(buttons_for(doubts)) if doubts else None,
             "fraction": self._fraction(),
             "columns": self._headings(layout),
             "lines": lines,
@@ -298,7 +304,16 @@ class BatchCard:
         averages = [joined(f"{name} {value}", remark) for name, value, remark in self._averages()]
         named = joined(self.title, _text(self._batch.about)) if self._is_comparison else self.title
         why = self._why_it_ran().replace("\0", "`")
-        lines = [joined(named, self.headline()), why, *averages, *self._notes(), table, omitted]
+        question = self._question()
+        lines = [
+            joined(named, self.headline()),
+            question and question.text,
+            why,
+            *averages,
+            *self._notes(),
+            table,
+            omitted,
+        ]
         return {
             "text/html": f"<style>{' '.join(module('run_table.css').split())}</style>{html}",
             "text/plain": "\n".join(filter(None, lines)),
@@ -370,7 +385,8 @@ class BatchCard:
         return [row for row in rows if row is not None]
 
     def _summary(self) -> str:
-        parts: list[str] = []
+        question = self._question()
+        parts = [] if question is None else [f"<div>{question.html}</div>"]
         why = escape(self._why_it_ran())
         if why:
             named = re.sub("\0(.*?)\0", r"<code><bdi>\1</bdi></code>", why)
@@ -382,6 +398,11 @@ class BatchCard:
         if not parts:
             return ""
         return f'<div class="ab-averages">{" ".join(parts)}</div>'
+
+    def _question(self) -> ReadsLine | None:
+        tally = self._batch.tally
+        subject = f"The answers of {plural(len(tally.doubts), self._noun)}" if len(tally.doubts) > 1 else "One answer"
+        return question_line(tally.all_doubts, subject) if tally.doubts else None
 
     def _notes(self) -> list[str]:
         tally = self._batch.tally

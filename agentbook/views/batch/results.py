@@ -14,6 +14,7 @@ from agentbook.base import codec
 from agentbook.base.edited_parts import TryReason
 from agentbook.base.errors import ValueNotJournalable
 from agentbook.base.usage import NO_USAGE, Usage
+from agentbook.durable.calls.rereads import AnswerDoubt
 from agentbook.durable.runs.snapshots import Try
 
 _FAILURES_TO_STOP = 5
@@ -125,6 +126,7 @@ class BatchTally:
         causes: The number of rows for each status and error, except completed ones, with one such run.
         notes: What an evaluation reports about its cases as a whole.
         reuse: Sentences about the recorded results that this call has used without a check.
+        doubts: By run id, why a finished row's answer is in doubt. The call has then raised, and has started nothing.
         unchecked: The number of finished rows that the check in progress has yet to compare.
         fatal_row: The first row that has met a tool without its wrapper. Each further row could have a real effect.
         is_over: Whether the call has returned or raised.
@@ -137,6 +139,7 @@ class BatchTally:
         self.causes: dict[tuple[str, str], tuple[int, str]] = {}
         self.notes: list[str] = []
         self.reuse: list[str] = []
+        self.doubts: dict[str, Sequence[AnswerDoubt]] = {}
         self.unchecked = 0
         self.started = time.monotonic()
         self.is_over = False
@@ -153,6 +156,10 @@ class BatchTally:
             return True
         types = self._error_types
         return len(types) == 1 and None not in types and types.total() >= _FAILURES_TO_STOP
+
+    @property
+    def all_doubts(self) -> list[AnswerDoubt]:
+        return [doubt for doubts in list(self.doubts.values()) for doubt in doubts]
 
     def count(self, row: BatchRow, *, earlier: bool) -> None:
         """Add a row's result to the progress. `earlier` means that the row had ended before this call."""

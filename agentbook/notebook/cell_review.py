@@ -1,0 +1,70 @@
+"""A cell whose recorded answer is in doubt waits for the click in its card, or else raises."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import replace
+
+from agentbook.base import system
+from agentbook.base.errors import AnswerInDoubt
+from agentbook.base.ids import OPENING
+from agentbook.book import Run
+from agentbook.book.run import snapshot_of
+from agentbook.book.runtime.loop_thread import waiting_for_book
+from agentbook.book.waiting.waiting_cells import waiting_in_cell
+from agentbook.cell_identity.origin import is_unattended
+from agentbook.notebook.cell_requests import conversations, newest_of
+from agentbook.notebook.waiting_cards import cancelled_if_abandoned
+from agentbook.notebook.widgets import RunCard, find_card
+from agentbook.reuse import reviews
+
+_CARD_SECONDS = 5.0  # for the card to load and reply. A card that is later can still take the decision.
+_TICK_SECONDS = 0.1
+
+_OPTIONS = reviews.Options("run the cell with --keep", "run it with --reread once")
+
+
+def refuse_in_doubt(card: RunCard) -> None:
+    """If a cell's answer is in doubt, show its card and raise `AnswerInDoubt`, so that the cells below do not run."""
+    if card.asked:
+        card.show()
+        raise _refusal(card)
+
+
+def _refusal(card: RunCard) -> AnswerInDoubt:
+    run = card.run.id
+    return reviews.refusal(f"The answer of run {run}", [run], card.asked, _OPTIONS)
+
+
+async def decided_in_card(card: RunCard) -> tuple[RunCard, Future[None]]:
+    """Show a card that asks, and wait for the decision. Return the card after that, and the result of `RunCard.show`.
+
+    Raises:
+        AnswerInDoubt: Nobody can click, or no click would give the cell an answer.
+    """
+    run = card.run
+    message = card.message or OPENING
+    if not system.is_kernel() or is_unattended() or not all(doubt.token for doubt in card.asked):
+        refuse_in_doubt(card)
+    shown = replace(card, waits=True).show()
+    with waiting_in_cell(run), cancelled_if_abandoned(run), waiting_for_book():
+        if not await run.book.core.service.acall(_card_replies(run)):
+            raise _refusal(card)
+        while reviews.open_doubts(await asyncio.to_thread(snapshot_of, run), [message]):  # noqa: ASYNC110 - any process
+            await asyncio.sleep(_TICK_SECONDS)
+        if not reviews.wants_update(snapshot_of(run), message):
+            return replace(card, asked=()), shown
+        while (newest := await asyncio.to_thread(newest_of, run)).id == run.id:  # noqa: ASYNC110 - as above
+            await asyncio.sleep(_TICK_SECONDS)
+    conversations.follow_try(newest)
+    return replace(card, run=newest, found="new", checked=None, asked=()), shown
+
+
+async def _card_replies(run: Run) -> bool:
+    heard = asyncio.Event()
+    if find_card(run, heard) is not None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(heard.wait(), _CARD_SECONDS)
+    return heard.is_set()

@@ -1,0 +1,98 @@
+"""The writes that a run's code has made outside any tool, and that running it again would repeat.
+
+A snapshot names each by a *mark*: the host of a request, or a tool whose unwrapped function has run. It stores nothing
+of the request, which may hold a token (internals/any-library.md, Unwrapped writes).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+
+from agentbook.base.errors import ConfigError
+from agentbook.durable.calls.rereads import AnswerDoubt
+from agentbook.durable.runs import storage
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.jetstream.client import streams
+from agentbook.jetstream.client.connection import Connection
+
+_HOST = "host "
+_TOOL = "tool "
+_ALLOWED = "agentbook.allowed-host."
+
+HOW_TO_WRAP = (
+    "Wrap the function that sends it, as in `[send] = journaled_tools([send])`, and name it in read_only= if it only "
+    "reads."
+)
+
+
+def host_mark(host: str) -> str:
+    return _HOST + host
+
+
+def tool_mark(tool: str) -> str:
+    return _TOOL + tool
+
+
+def tools_in(marks: Iterable[str]) -> list[str]:
+    return [mark.removeprefix(_TOOL) for mark in marks if mark.startswith(_TOOL)]
+
+
+def merged(marks: Mapping[str, int], more: Mapping[str, int]) -> dict[str, int]:
+    return {mark: max(marks.get(mark, 0), more.get(mark, 0)) for mark in (*marks, *more)}
+
+
+async def note(connection: Connection, run: str, marks: Mapping[str, int]) -> None:
+    """Add marks to a run, each with the turn of its write."""
+    await storage.amend(connection, run, lambda it: it.model_copy(update={"unwrapped": merged(it.unwrapped, marks)}))
+
+
+async def forget_tools(connection: Connection, run: str) -> None:
+    """Remove the marks of tools from a block whose code the user has mended."""
+
+    def without_tools(snapshot: RunSnapshot) -> RunSnapshot:
+        hosts = {mark: turn for mark, turn in snapshot.unwrapped.items() if mark.startswith(_HOST)}
+        return snapshot.model_copy(update={"unwrapped": hosts})
+
+    await storage.amend(connection, run, without_tools)
+
+
+async def allow_host(connection: Connection, host: str, *, allowed: bool = True) -> None:
+    """Declare for the whole book that requests to a host may be sent again, or take that back."""
+    if not isinstance(host, str) or not re.fullmatch(r"[\w.-]+|[0-9a-fA-F]*:[0-9a-fA-F.]*:[0-9a-fA-F.:]*", host):  # pyright: ignore[reportUnnecessaryIsInstance] - user code
+        raise ConfigError(f'Invalid host {host!r:.80}: expected a name without a scheme or port, as in "example.com".')
+    entry = {_ALLOWED + host.lower(): "yes" if allowed else "no"}
+    if not entry.items() <= (await streams.notes(connection)).items():  # each row of a batch allows the same host
+        await streams.note(connection, entry)
+
+
+async def not_allowed(connection: Connection, marks: Iterable[str]) -> list[str]:
+    """Return the marks, except those of allowed hosts."""
+    marks = list(marks)
+    notes = await streams.notes(connection) if marks else {}
+    return [mark for mark in marks if notes.get(_ALLOWED + mark.removeprefix(_HOST)) != "yes"]
+
+
+def how_to_allow(host: str) -> str:
+    return (
+        f'If requests to that host may be repeated, as traces and token requests may, call book.allow_host("{host}").'
+    )
+
+
+def doubt_about(mark: str) -> AnswerDoubt:
+    """Return why an answer cannot be checked."""
+    if mark.startswith(_TOOL):
+        tool = mark.removeprefix(_TOOL)
+        return AnswerDoubt(
+            text=f"The loop has answered `{tool}` without its wrapper, so running the loop again may repeat that call.",
+            advice=(
+                "Give the loop the function that journaled_tools returns, instead of the original. If your own code "
+                "answers such calls, name the tool in ignore_tools=."
+            ),
+        )
+    host = mark.removeprefix(_HOST)
+    return AnswerDoubt(
+        text=f"The code has sent a request to {host} outside any tool, and checking the answer would send it again.",
+        advice=f"{HOW_TO_WRAP} {how_to_allow(host)}",
+        host=host,
+    )
