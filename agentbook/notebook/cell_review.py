@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from concurrent.futures import Future
-from contextlib import suppress
 from dataclasses import replace
 
 from agentbook.base import system
@@ -15,6 +15,7 @@ from agentbook.book.run import snapshot_of
 from agentbook.book.runtime.loop_thread import waiting_for_book
 from agentbook.book.waiting.waiting_cells import waiting_in_cell
 from agentbook.cell_identity.origin import is_unattended
+from agentbook.durable.runs import storage
 from agentbook.notebook.cell_requests import conversations, newest_of
 from agentbook.notebook.waiting_cards import cancelled_if_abandoned
 from agentbook.notebook.widgets import RunCard, find_card
@@ -50,21 +51,23 @@ async def decided_in_card(card: RunCard) -> tuple[RunCard, Future[None]]:
         refuse_in_doubt(card)
     shown = replace(card, waits=True).show()
     with waiting_in_cell(run), cancelled_if_abandoned(run), waiting_for_book():
-        if not await run.book.core.service.acall(_card_replies(run)):
+        if not await run.book.core.service.acall(_is_decided(run, message)):
             raise _refusal(card)
-        while reviews.open_doubts(await asyncio.to_thread(snapshot_of, run), [message]):  # noqa: ASYNC110 - any process
-            await asyncio.sleep(_TICK_SECONDS)
         if not reviews.wants_update(snapshot_of(run), message):
             return replace(card, asked=()), shown
-        while (newest := await asyncio.to_thread(newest_of, run)).id == run.id:  # noqa: ASYNC110 - as above
+        while (newest := await asyncio.to_thread(newest_of, run)).id == run.id:  # noqa: ASYNC110 - any process
             await asyncio.sleep(_TICK_SECONDS)
     conversations.follow_try(newest)
     return replace(card, run=newest, found="new", checked=None, asked=()), shown
 
 
-async def _card_replies(run: Run) -> bool:
+async def _is_decided(run: Run, message: str) -> bool:
+    """Wait until the question is answered, in any process. Return False if no click in a card would arrive."""
     heard = asyncio.Event()
-    if find_card(run, heard) is not None:
-        with suppress(TimeoutError):
-            await asyncio.wait_for(heard.wait(), _CARD_SECONDS)
-    return heard.is_set()
+    find_card(run, heard)
+    deadline = time.monotonic() + _CARD_SECONDS
+    while reviews.open_doubts((await storage.require(run.book.core.connection, run.id)).snapshot, [message]):
+        if time.monotonic() > deadline and not heard.is_set():
+            return False
+        await asyncio.sleep(_TICK_SECONDS)
+    return True

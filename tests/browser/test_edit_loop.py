@@ -231,7 +231,11 @@ def test_a_recorded_card_says_what_was_checked_and_update_reads_again(open_cells
     expect(card.locator(".ab-agent")).to_contain_text("costs 10, and 3 are in stock")
     page.run_cell('prices["lamp"] = 12')
     page.run_cell("Order it")
-    expect(card.locator(".ab-stale")).to_contain_text("stock now returns something else")
+    expect(card.locator(".ab-doubts")).to_contain_text("stock now returns something else (3 → 2)")
+    expect(card.locator(".ab-news button:visible")).to_have_text(["Keep this answer", "Update"])
+    look("in-doubt")
+    card.get_by_role("button", name="Keep this answer").dblclick()
+    expect(card.locator(".ab-kept")).to_contain_text("You have kept this answer.")
     expect(card.locator(".ab-how-to")).to_be_hidden()
     look("kept")
 

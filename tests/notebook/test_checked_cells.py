@@ -1,4 +1,4 @@
-"""What a cell says around a check: an interrupt, a variable that was assigned again, and a follow-up on old data."""
+"""What a cell says around a check: an interrupt, and a variable that was assigned again."""
 
 import pytest
 
@@ -42,16 +42,6 @@ def test_a_slow_check_shows_a_notice_and_its_interrupt_one_line(kernel):
     checking.wait()
     kernel.execute("slow.clear(); may_return.set()")
     assert checking.errors == ["The check was interrupted, and the run is unchanged. To skip it, add --keep."]
-
-
-def test_a_new_follow_up_warns_that_it_continues_from_old_data(kernel):
-    kernel.execute("%%turn seller --wait\nOld", cellId="old")
-    kernel.execute("prices['lamp'] += 1")
-    kernel.execute("%%turn seller --wait\nOld", cellId="old")
-
-    cell = kernel.execute("%followup --wait And again", cellId="new")
-
-    assert "whose result of `price` is out of date" in cell.text
 
 
 @pytest.mark.parametrize("name", ["rows", "table"])

@@ -65,7 +65,7 @@ FIRST = {"MESSAGE": "Refund order 42", "INSTRUCTIONS": "Pay 60", "MODEL": "small
 TABLE = {
     # what changes: its new value, and what follows for a cell and for a run id
     "nothing": ({}, "recorded", "recorded"),
-    "data": ({"ORDER": "lost"}, "reported", "recorded"),
+    "data": ({"ORDER": "lost"}, "in doubt", "recorded"),
     "model": ({"MODEL": "large"}, "sent", "reported"),
     "message": ({"MESSAGE": "Refund order 42."}, "sent", "refused"),
     "amount": ({"INSTRUCTIONS": "Pay 30"}, "asks", "reported"),
@@ -80,7 +80,7 @@ def expected(route, kind, change):
     if change == "model" and route != "run_id=" and kind != "loop":
         return "refused"
     if change == "data" and route == "Durable":
-        return "reported"
+        return "in doubt"
     return with_id
 
 
@@ -125,9 +125,11 @@ class Desk:
             return "asks"
         if any(request.path.startswith("/v1") for request in self._server.asked):
             return "sent" if f"Answer of {values['MODEL']}" in shown else shown
+        if "may be out of date" in str(cell.errors):
+            return "in doubt"
         if "Answer of small" not in shown.replace("returned: 'Answer of small", ""):
             return "refused" if any(name in shown for name in ("OperationRejected", "StepMismatch")) else shown
-        return "reported" if "with other code" in shown or "now returns something else" in shown else "recorded"
+        return "reported" if "with other code" in shown else "recorded"
 
     def _approvals(self):
         return [item for item in self._book.pending() if item.kind == "approval"]

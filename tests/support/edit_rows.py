@@ -13,7 +13,8 @@ Expectation = Literal["fresh", "kept", "cached", "unread", "told", "same", "old 
 """What the cell does when it is executed again. It never repeats an effect.
 
 ``fresh``: it gives the answer of a new run.
-``kept``, ``cached``, ``unread``: it gives the recorded answer and names the tool. ``--reread`` gives the new answer.
+``cached``, ``unread``: it gives the recorded answer and names the tool. ``--reread`` gives the new answer.
+``kept``: the same, once it has asked and the user has kept the answer.
 ``told``: the tool is not declared read-only. Unless the answer is fresh, the cell says so.
 ``same``: it gives the recorded answer, and pays nothing.
 ``old reads``: it gives a new answer with the recorded results of a cached read, which an effect has changed since.

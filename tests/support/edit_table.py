@@ -176,7 +176,7 @@ class Notebook:
         if row.restart:
             self._reset(row)
         self._run_all(row.after)
-        second = self._turn(row)
+        second = self._kept_turn(row) if row.expects == "kept" else self._turn(row)
 
         assert second.effects == 0, "an effect was repeated, or made without an approval"
         if row.expects == "asks":
@@ -246,6 +246,15 @@ class Notebook:
         shown = cell.text + cell.card
         print(shown)  # for the report of a failure
         return Turn(run, answer, shown, spent["request"] + spent["search"], spent["effect"])
+
+    def _kept_turn(self, row: Row) -> Turn:
+        """Execute a cell that must ask, and then keep its answer."""
+        before = self._world.counts.copy()
+        cell = self._kernel.execute(f"%%turn agent -o asked\n{row.message}", cellId=_digest(row.name))
+        assert re.search(_KEPT, str(cell.errors)), "the cell does not ask"
+        assert (self._world.counts - before).keys().isdisjoint({"request", "effect"})
+        self._turn(row, "--keep")
+        return self._turn(row)
 
     def _answer_of_new_run(self, row: Row) -> str:
         return self._run(_NEW_RUN.format(message=row.message)).text.splitlines()[-1]

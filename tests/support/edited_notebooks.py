@@ -8,11 +8,11 @@ takes it away. An approval and Run it again give one for exactly their amount, a
 If only data has changed, a payment needs an approval. With ``--pretend`` there is no payment, and the first one after
 it needs an approval.
 
-**A try has the results that its tools have just returned**, unless a read fails, is cached or precedes an edited
-message.
+**A try has the results that its tools have just returned**, unless a read is cached or precedes an edited message.
 
-**An answer is that of a fresh book, except for the reads that its card names.** The tools read a file, a database, a
-variable and the payments. A result needs no mention if the conversation has the new one on the other side of a payment.
+**An answer is that of a fresh book, except for the reads that its card names.** The user keeps each answer in doubt.
+The tools read a file, a database, a variable and the payments. A result needs no mention if the conversation has the
+new one on the other side of a payment.
 """
 
 from __future__ import annotations
@@ -229,6 +229,7 @@ class User:
         self._only_reads = source == ONLY_READS
         self._earlier_sources: list[Source] = []
         self._cells: dict[str, Cell] = {}
+        self._options: dict[str, str] = {}
         self._permitted: dict[str, int | None] = {}
         self._approved: set[str] | None = None  # a set while every payment needs an approval
         self._has_outdated_work = False  # data has changed under an unfinished run
@@ -446,7 +447,9 @@ class User:
     def _check_named(self, step: Step, cell: Cell) -> None:
         if step.cell == "batch":
             shown = str([output.content for output in cell.outputs])
-            assert "reread=True" in shown, f"the batch does not say that it has kept {step}"
+            assert ("reread=True" if step.tool == "quote" else "You have kept") in shown, (
+                f"the batch does not say that it has kept {step}"
+            )
             return
         self._until(lambda: re.search(rf"^    \w+ {CONVERSATION[step.cell]} \(", cell.card, re.MULTILINE))
         notice = f"`{step.tool}` now (returns|fails)"
@@ -601,7 +604,7 @@ class User:
         copies_above = self.book.core.snapshot_of(run.id).as_try.starts_at
         for call in run.calls():
             is_read = call.name in ("price", "quote") and call.status == "completed"
-            if not is_read or call.kept == "fails" or (call.is_copied and copies_above):
+            if not is_read or (call.is_copied and copies_above):
                 continue
             since = min(self._updated_at, started_at) if call.name == "quote" else started_at
             assert ["read", call.name, call.input["item"], call.output] in logged[since:], f"{call} has old data"
@@ -611,6 +614,7 @@ class User:
         return self._send(name, options)
 
     def _send(self, name: str, options: str) -> Cell:
+        self._options[name] = options
         if name == "turn":
             self._check_payments()
             self._is_pretending = self.source.pretends
@@ -634,11 +638,24 @@ class User:
             # Until the cell shows its card, the try that asks may be one that the cell is replacing.
             if decides and name in CONVERSATION and cell.displays and not cell.has_ended:
                 self._decide_for_turn(approves=approves or self._random.random() < 0.85)
+                self._keep_answers()
             return cell.has_ended
 
         self._until(has_ended)
+        if "may be out of date" in str(cell.wait().errors):
+            self._keep_answers()
+            cell = self._send(name, self._options[name])
+            self._until(has_ended)
         assert not cell.wait().errors, cell.errors[0]
         self._cells[name] = cell
+
+    def _keep_answers(self) -> None:
+        """Press Keep wherever a recorded answer is in doubt."""
+        for run in self._runs():
+            for message, review in self.book.core.snapshot_of(run.id).reviews.items():
+                if review.doubts:
+                    self._note(f"keep the answer of {run.id}: {review.doubts[0].text}")
+                    self.book.core.call(reviews.decide, run.id, message, review.doubts, "keep_answer")
 
     def _until(self, condition) -> None:
         def is_met() -> bool:

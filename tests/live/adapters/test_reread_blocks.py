@@ -14,9 +14,11 @@ from support.providers.script import Answer, Call
 from support.providers.server import ModelServer
 from support.pydantic_ai_agents import Shop
 
-from agentbook import AgentbookWarning, Durable, journaled, journaled_tools
+from agentbook import AgentbookWarning, AnswerInDoubt, Durable, journaled, journaled_tools
 from agentbook.adapters import api
+from agentbook.base.ids import OPENING
 from agentbook.durable.calls import provenance
+from agentbook.reuse import reviews
 
 
 def respond(_, body):
@@ -39,7 +41,7 @@ class Store:
         self.asked = []
         self.warned = []
 
-    def cell(self, prompt, *, reread=False, crash_at=None, **policy):
+    def cell(self, prompt, *, keep=False, reread=False, crash_at=None, more=None, **policy):
         def stock():
             self.reads += 1
             return str(int(self.stock))
@@ -60,8 +62,10 @@ class Store:
 
         def work():
             tools = map(crashing, journaled_tools([stock, order], read_only=["stock"], **policy))
-            with suppress(Crash), journaled("r", book=self.book, reread=reread):
-                return openai_loop(prompt, Setup(list(tools), self.provider.url))
+            with suppress(Crash), journaled("r", book=self.book, keep=keep, reread=reread):
+                setup = Setup(list(tools), self.provider.url)
+                answer = openai_loop(prompt, setup)
+                return answer if more is None else openai_loop(more, setup)
 
         with ThreadPoolExecutor() as pool, warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always", AgentbookWarning)
@@ -98,10 +102,18 @@ def test_a_script_reads_again_only_if_it_asks_and_then_keeps_the_new_answer(stor
 
 
 @pytest.mark.parametrize("policy", [{}, {"safe": ["order"]}])
-def test_a_read_that_an_effect_may_have_changed_is_reported_until_it_is_updated(store, notebook, policy):
+@pytest.mark.rule("a-read-in-doubt-asks")
+def test_a_read_that_an_effect_may_have_changed_asks_once_for_each_result(store, notebook, policy):
     store.cell("stock order", **policy)
-    assert store.cell("stock order", **policy) == "5 ordered"
-    assert ["`stock` now returns something else" in text and "reread=True" in text for text in store.warned] == [True]
+    store.stock = 14
+    with pytest.raises(
+        AnswerInDoubt, match=r"(?s)`stock` now returns something else \('5' → '14'\).*keep=True.*reread="
+    ):
+        store.cell("stock order", **policy)
+    assert store.cell("stock order", keep=True, **policy) == store.cell("stock order", **policy) == "5 ordered"
+    store.stock = 15
+    with pytest.raises(AnswerInDoubt):
+        store.cell("stock order", **policy)
     assert store.cell("stock order", reread=True, **policy).startswith("15 ")
     assert store.cell("stock order", **policy).startswith("15 ")
     assert (store.orders, [text for text in store.warned if "stock" in text]) == (1, [])
@@ -112,10 +124,37 @@ def test_a_result_from_the_other_side_of_an_effect_is_not_reported(store, notebo
     assert (store.reads, store.warned) == (4, [])
 
 
-def test_a_read_that_now_fails_is_reported_and_not_used(store, notebook):
+def test_an_edit_after_a_read_in_doubt_records_nothing_before_the_decision(store, notebook):
+    store.cell("stock order")
+    asked = len(store.provider.asked)
+    for _ in range(2):
+        with pytest.raises(AnswerInDoubt):
+            store.cell("stock order", more="stock")
+    assert len(store.provider.asked) == asked
+
+
+def test_an_edit_before_a_read_uses_its_new_result(store, notebook):
+    store.cell("stock order")
+    assert (store.cell("stock  order").startswith("15 "), store.orders) == (True, 1)
+
+
+def test_the_update_button_of_a_block_applies_to_its_next_execution(store, notebook):
+    store.cell("stock order")
+    with pytest.raises(AnswerInDoubt):
+        store.cell("stock order")
+    store.book.core.call(reviews.decide, "r", OPENING, [], "update")
+    assert store.cell("stock order").startswith("15 ")
+    store.stock = 1
+    with pytest.raises(AnswerInDoubt):
+        store.cell("stock order")
+
+
+def test_a_read_that_now_fails_asks(store, notebook):
     store.cell("stock")
     store.stock = "many"
-    assert (store.cell("stock"), ["`stock` now fails" in text for text in store.warned]) == ("5", [True])
+    with pytest.raises(AnswerInDoubt, match="`stock` now fails"):
+        store.cell("stock")
+    assert store.cell("stock", keep=True) == store.cell("stock") == "5"
 
 
 @pytest.mark.rule("a-changed-read-orders-nothing-unasked")
@@ -160,7 +199,7 @@ def test_a_crash_before_a_read_leaves_the_block_finished(store, notebook):
 
 
 @pytest.mark.rule("a-finished-block-reads-again")
-def test_a_completed_durable_call_names_a_changed_read(book):
+def test_a_completed_durable_call_asks_about_a_changed_read(book):
     shop = Shop("pay", tool={"metadata": {"agentbook": {"read_only": True}}})
     inner = pydantic_ai.Agent("test")
 
@@ -173,9 +212,11 @@ def test_a_completed_durable_call_names_a_changed_read(book):
     for reread in (False, False, True):
         assert asyncio.run(shop.run(durable=Durable("order", book=book, reread=reread))) == "go, 5"
     stock = "7"
-    with pytest.warns(AgentbookWarning, match="`pay` now returns something else"):
-        assert asyncio.run(shop.run(durable=Durable("order", book=book, reread=True))) == "go, 5"
-    assert (len(shop.paid), shop.asked) == (3, [0, 1])
+    with pytest.raises(AnswerInDoubt, match="(?s)`pay` now returns something else.*fork"):
+        asyncio.run(shop.run(durable=Durable("order", book=book, reread=True)))
+    for options in ({"keep": True}, {"reread": True}):
+        assert asyncio.run(shop.run(durable=Durable("order", book=book, **options))) == "go, 5"
+    assert (len(shop.paid), shop.asked) == (4, [0, 1])
 
 
 def test_a_completed_durable_call_that_cannot_be_replayed_keeps_its_answer(book):

@@ -20,6 +20,7 @@ import agentbook
 from agentbook import (
     Agent,
     AgentbookWarning,
+    AnswerInDoubt,
     Budget,
     ConfigError,
     FunctionAgent,
@@ -220,19 +221,9 @@ def test_a_result_that_the_run_has_seen_after_its_own_effect_is_not_reported(boo
     first = start(book, agent(*plan, read=look, mail=sell))
     assert first.wait(DEADLINE) == "3; sold; 2"
 
-    assert verdict(book, first, agent(*plan, read=look, mail=sell)).checked.kept == {}
+    assert verdict(book, first, agent(*plan, read=look, mail=sell)).checked.doubts == ()
     edited = start(book, agent(*plan, read=look, mail=sell, style="kind"))
     assert edited.wait(DEADLINE) == "2; sold; 2"
-
-
-@routes
-def test_a_read_that_fails_now_is_reported_and_not_used(book, agent):
-    clerk = agent("read price", read=look)
-    answer(book, clerk)
-    del data["price"]
-    with pytest.warns(AgentbookWarning, match=r"`read` now fails \(KeyError: 'price'\)"):
-        assert answer(book, clerk) == "10"
-    assert logged("request") == []
 
 
 @pytest.mark.rule("update-reads-again")
@@ -398,7 +389,7 @@ def test_another_limit_of_keep_recent_is_found(book):
     assert verdict(book, run, agent(1)).changes == ["requests"]
 
 
-def test_a_check_needs_no_api_key_and_reports_a_change_that_it_cannot_answer(book, provider, monkeypatch):
+def test_a_check_needs_no_api_key_and_asks_about_a_change_that_it_cannot_answer(book, provider, monkeypatch):
     def agent():
         return Agent("clerk", model="anthropic:claude-small", tools=[tool(read_only=True)(look)])
 
@@ -409,8 +400,9 @@ def test_a_check_needs_no_api_key_and_reports_a_change_that_it_cannot_answer(boo
     assert answer(book, agent()) == first
     assert log == ["read price"]
     data["price"] = "12"
-    with pytest.warns(AgentbookWarning, match="`look` now returns something else, and no new try.*ANTHROPIC_API_KEY"):
-        assert answer(book, agent()) == first
+    with pytest.raises(AnswerInDoubt, match="`look` now returns something else.*No new try.*ANTHROPIC_API_KEY"):
+        answer(book, agent())
+    assert answer(book, agent(), keep=True) == answer(book, agent()) == first
 
 
 def test_the_answer_of_a_fallback_model_is_no_difference(book):
@@ -452,13 +444,14 @@ def test_a_request_with_the_conversation_twice_is_blamed_on_what_has_kept_it(boo
 
 
 @pytest.mark.filterwarnings("ignore:No model request")
-def test_code_that_raises_is_not_checked_and_says_why(book):
+def test_code_that_now_raises_asks(book):
     clerk = FunctionAgent(lambda message: data["price"], name="clerk")
     answer(book, clerk)
     del data["price"]
 
-    with pytest.warns(AgentbookWarning, match="Not checked, because .*KeyError: 'price'"):
-        assert answer(book, clerk) == "10"
+    with pytest.raises(AnswerInDoubt, match=r"The code now stops \(KeyError: 'price'\)"):
+        answer(book, clerk)
+    assert answer(book, clerk, keep=True) == answer(book, clerk) == "10"
 
 
 @pytest.mark.filterwarnings("ignore:No model request")
@@ -467,8 +460,9 @@ def test_a_check_starts_no_other_run(book):
     clerk = FunctionAgent(lambda message: book.start(inner, message).wait(DEADLINE), name="outer")
     answer(book, clerk)
 
-    with pytest.warns(AgentbookWarning, match="cannot start or enter another run"):
-        assert answer(book, clerk) == "no calls for go"
+    with pytest.raises(AnswerInDoubt, match="cannot start or enter another run"):
+        answer(book, clerk)
+    assert answer(book, clerk, keep=True) == answer(book, clerk) == "no calls for go"
     assert log == []
 
 

@@ -1,7 +1,6 @@
 """What the card of a try says: why it ran, what it has reused, and what only other tries have done."""
 
 import re
-from pathlib import Path
 from typing import get_args
 
 import pytest
@@ -15,7 +14,7 @@ from agentbook.base.edited_parts import Why, read_reason
 from agentbook.base.ids import CELL_REQUEST, OPENING
 from agentbook.book import tries
 from agentbook.book.starting import Starter
-from agentbook.durable.calls.rereads import Checked
+from agentbook.durable.calls.rereads import Checked, DifferentRead, doubts_about
 from agentbook.live_views.chat_actions import act
 from agentbook.live_views.fork_actions import compare_with_other
 from agentbook.live_views.presenters import RunViews
@@ -166,37 +165,15 @@ def test_an_edited_effect_says_that_it_keeps_its_result(book):
     assert "read_only=True" in render_html(card(second))
 
 
-def read_file(text: str) -> str:
-    """Read a file."""
-    return Path(text).read_text()
-
-
-@pytest.mark.rule("a-kept-read-is-reported")
-def test_a_try_that_keeps_a_failing_read_says_so_in_its_line_its_row_and_the_log(book, caplog, tmp_path):
-    file = tmp_path / "stock"
-    file.write_text("3")
-    answered(book, planned_agent(f"read {file}", read=read_file))
-    file.unlink()
-
-    second = answered(book, planned_agent(f"read {file}", read=read_file, style="Be brief."))
-
-    assert [call.name for call in second.calls() if call.kept == "fails"] == ["read"]
-    line = str(card(second)).splitlines()[1]
-    assert line.startswith("⚠ `read` now fails,")
-    assert "--reread" in line
-    assert "\n      read now fails," in str(card(second))
-    assert "⚠ <code>read</code> now fails" in render_html(card(second, OPENING))
-    assert caplog.text.count("Run ask--try2: `read` now fails,") == 1
-
-
 def test_the_line_on_reads_is_short_and_inert_whatever_the_names_and_errors():
     names = [f"<b>`\x1b{'x' * 500}{number}" for number in range(50)]
-    checked = Checked(tuple(names), dict.fromkeys(names, "fails"), dict.fromkeys(names, "safe"), f"<i>\n{names}")
+    doubts = doubts_about([DifferentRead(name, "fails", "", "", 1, f"<i>\n{name}") for name in names], "")
+    checked = Checked(tuple(names), doubts, dict.fromkeys(names, "safe"), f"<i>\n{names}")
 
     line = reads_line(checked, is_recorded=True)
 
-    assert len(line.text) < 1500
-    assert "48 more tools also differ" in line.text
+    assert len(line.text) < 2000
+    assert "48 more differences" in line.text
     assert "and 47 more returned the same" in line.text
     assert [raw for raw in ("<b>", "<i>", "\x1b", "\n") if raw in line.html] == []
 

@@ -1,8 +1,9 @@
-"""An evaluation reads again, and `map` does so only on request."""
+"""The finished rows of an evaluation and of `map` read again."""
 
 import asyncio
 import itertools
 import threading
+import time
 from dataclasses import dataclass
 
 import pytest
@@ -12,11 +13,11 @@ from support import planned_agents
 from support.planned_agents import log, logged, planned_agent, planned_pydantic_agent
 from support.processes import wait_until
 
-from agentbook import Agent, AgentbookWarning, ConfigError, FunctionAgent, tool, workflow
+from agentbook import Agent, AgentbookWarning, AnswerInDoubt, ConfigError, FunctionAgent, tool, workflow
 
 both_agents = pytest.mark.parametrize("make", [planned_agent, planned_pydantic_agent])
 
-KEPT = "Finished rows keep their recorded reads."
+KEPT = "Finished rows keep their recorded reads in this call."
 
 stock = {}
 
@@ -47,7 +48,7 @@ def passed(report):
 
 
 @both_agents
-def test_the_scores_follow_a_changed_read_which_executes_once(book, make):
+def test_the_scores_follow_a_changed_read_which_the_try_takes_from_the_check(book, make):
     def evaluate():
         log.clear()
         return passed(book.evaluate(make("read $", read=count), cases(), name="stock")), sorted(log)
@@ -55,7 +56,7 @@ def test_the_scores_follow_a_changed_read_which_executes_once(book, make):
     evaluate()
     assert evaluate() == ([True, True], ["read a", "read b"])
     stock["b"] = "empty"
-    assert evaluate() == ([True, False], ["read a", "read b", "request"])
+    assert evaluate() == ([True, False], ["read a", "read b", "read b", "request"])  # one row is checked twice
     assert evaluate() == ([True, False], ["read a", "read b"])
 
 
@@ -67,8 +68,8 @@ def test_a_pretended_call_is_no_effect_that_could_have_changed_a_read(book):
     evaluate("live", live=["mail"])
     stock["a"] = "empty"
     assert evaluate("pretended", pretend={"mail": "as if"}) == ["empty; as if"]
-    with pytest.warns(AgentbookWarning, match="`read` now returns something else"):
-        assert evaluate("live", live=["mail"]) == ["full; sent a"]
+    with pytest.raises(AnswerInDoubt, match="`read` now returns something else"):
+        evaluate("live", live=["mail"])
     assert (evaluate("live", live=["mail"], reread=True), logged("mail")) == (["empty; sent a"], ["mail a"])
 
 
@@ -111,19 +112,99 @@ async def test_an_evaluation_that_resumes_reads_nothing_again_and_says_so(book, 
 
 
 @both_agents
-def test_map_keeps_its_reads_and_says_so_until_it_is_asked_to_read_again(book, make, caplog):
-    def table(style="", **options):
+@pytest.mark.rule("a-batch-reads-again")
+def test_map_updates_only_the_rows_whose_reads_have_changed(book, make):
+    def table(style=""):
         log.clear()
-        caplog.clear()
-        rows = book.map(make("read $", "mail $", style=style, read=count), ["a"], name="stock", **options)
-        return rows["output"][0], logged("read") + logged("mail"), caplog.text.count(KEPT)
+        rows = book.map(make("read $", style=style, read=count), list("abc"), name="stock")
+        return rows["output"].tolist(), len(logged("request"))
 
-    assert table() == ("full; sent a", ["read a", "mail a"], 0)
-    stock["a"] = "empty"
-    assert (table(), log) == (("full; sent a", [], 1), [])
-    assert table("kind") == ("full; sent a", [], 1)
-    assert table("kind", reread=True) == ("empty; sent a", ["read a"], 0)
-    assert table("brief") == ("empty; sent a", [], 1)
+    table()
+    stock["b"] = "empty"
+    assert (table(), table()) == ((["full", "empty", "full"], 1), (["full", "empty", "full"], 0))
+    stock["c"] = "low"
+    assert table("kind")[0] == ["full", "empty", "low"]
+
+
+def test_rows_in_doubt_ask_once_and_nothing_starts_before_the_decision(book):
+    def table(inputs="abc", **options):
+        log.clear()
+        return book.map(planned_agent("read $", "mail $", read=count), list(inputs), name="stock", **options)
+
+    first = table()
+    stock.update(a="empty", b="low", d="full")
+    with pytest.raises(AnswerInDoubt, match="In 2 of 4 rows") as asked:
+        table("abcd")
+    assert (sorted(asked.value.runs), logged("request")) == (sorted(first["run"][:2]), [])
+    table(keep_old=True)
+    assert (table("abcd")["output"][0], logged("mail")) == ("full; sent a", ["mail d"])
+
+
+@pytest.mark.rule("a-timestamp-pays-for-no-row")
+def test_a_read_that_differs_from_itself_pays_for_no_row(book):
+    clock = itertools.count()
+
+    def stamped(text: str) -> str:
+        """Return the stock of an article."""
+        return f"{count(text)} at {next(clock)}"
+
+    def table(**declared):
+        log.clear()
+        more = [tool(read_only=True, name="search", **declared)(stamped)]
+        return book.map(planned_agent("search $", more=more), list("abc"), name="stock")["output"].tolist()
+
+    first = table()
+    with pytest.raises(AnswerInDoubt, match="In 3 of 3 rows.*cache=True"):
+        table()
+    assert logged("request") == []
+    assert (table(cache=True), log) == (first, [])
+
+
+def test_a_slower_clock_pays_for_many_rows_only_once(book):
+    names = [str(number) for number in range(20)]
+
+    def table(minute):
+        log.clear()
+        stock.update(dict.fromkeys(names, f"full at 12:0{minute}"))
+        return set(book.map(planned_agent("read $", read=count), names, name="stock")["output"])
+
+    assert (table(0), table(1)) == ({"full at 12:00"}, {"full at 12:01"})
+    with pytest.raises(AnswerInDoubt, match="twice in a row"):
+        table(2)
+    assert logged("request") == []
+
+
+@pytest.mark.rule("a-timestamp-pays-for-no-row")
+def test_a_timestamp_in_the_prompt_pays_for_no_row_and_hides_no_changed_read(book):
+    clock = itertools.count()
+    agent = planned_pydantic_agent("read $", read=count)
+    agent.system_prompt(lambda: f"It is {next(clock)}.")
+
+    def table():
+        log.clear()
+        return book.map(agent, list("abc"), name="stock")["output"].tolist()
+
+    table()
+    with pytest.warns(AgentbookWarning, match="differ in each execution"):
+        assert (table(), logged("request")) == (["full"] * 3, [])
+    stock["b"] = "empty"
+    with pytest.warns(AgentbookWarning, match="differ in each execution"):
+        assert (table(), len(logged("request"))) == (["full", "empty", "full"], 2)
+
+
+def test_per_minute_paces_the_reads_of_finished_rows(book):
+    times = []
+
+    def timed(text: str) -> str:
+        """Return the stock of an article."""
+        times.append(time.monotonic())
+        return count(text)
+
+    agent = planned_agent("read $", read=timed)
+    book.map(agent, list("abc"), name="stock")
+    started = time.monotonic()
+    book.map(agent, list("abc"), name="stock", per_minute=120)
+    assert (len(times), times[-1] - started >= 1) == (6, True)
 
 
 @pytest.mark.filterwarnings("ignore:No model request")

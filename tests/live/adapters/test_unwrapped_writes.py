@@ -1,0 +1,187 @@
+"""Finished work that runs again repeats no write that its code has made outside any tool."""
+
+import asyncio
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import httpx2 as httpx
+import pytest
+from support.library_loops import Setup, openai_loop
+from support.providers.script import Answer, Call
+from support.providers.server import ModelServer
+
+import agentbook
+from agentbook import AnswerInDoubt, ConfigError, FunctionAgent, RunHalted, UsageError, journaled, journaled_tools
+from agentbook.base.ids import CELL_REQUEST
+from agentbook.durable.runs import storage
+
+pytestmark = [
+    pytest.mark.rule("no-unwrapped-write-is-repeated"),
+    pytest.mark.filterwarnings("ignore:A POST request to", "ignore:The model received a result"),
+]
+
+
+def respond(_, body):
+    if body.get("tools") and body["messages"][-1]["role"] == "user":
+        return Answer(calls=[Call(body["tools"][0]["function"]["name"], {}, id="call-1")])
+    return Answer("Done.")
+
+
+class Office:
+    """A model, and a mail service that counts its letters."""
+
+    def __init__(self):
+        self.letters = 0
+        self.model = ModelServer(respond)
+        office = self
+
+        class Service(BaseHTTPRequestHandler):
+            def do_POST(self):
+                office.letters += 1
+                self.send_response(204)
+                self.end_headers()
+
+            def log_message(self, *_):
+                pass
+
+        self.service = ThreadingHTTPServer(("127.0.0.1", 0), Service)
+        self.url = f"http://127.0.0.1:{self.service.server_port}/mail"
+        threading.Thread(target=self.service.serve_forever, daemon=True).start()
+
+    def post(self):
+        httpx.post(self.url, headers={"Authorization": "Bearer letters-token-1234"}, trust_env=False)
+
+    def ask(self, text, tools=()):
+        return openai_loop(text, Setup(list(tools), self.model.url))
+
+    def write(self, text):
+        answer = self.ask(text)
+        self.post()
+        return answer
+
+
+@pytest.fixture
+def office():
+    office = Office()
+    yield office
+    office.model.close()
+    office.service.shutdown()
+    office.service.server_close()
+
+
+def answer(book, function, text="Write.", **options):
+    return book.start(FunctionAgent(function, name="clerk"), text, cell="letter", **options).wait(until="pause")
+
+
+@pytest.mark.parametrize("is_marked", [True, False], ids=["marked", "from an earlier version"])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_check_asks_until_the_host_is_allowed_for_the_book(book, office, is_marked, is_async):
+    async def write(text):
+        reply = await asyncio.to_thread(office.ask, text)
+        async with httpx.AsyncClient(trust_env=False) as client:
+            await client.post(office.url)
+        return reply
+
+    function = write if is_async else office.write
+    answer(book, function)
+    if not is_marked:
+        book.core.call(storage.amend, "letter", lambda run: run.model_copy(update={"unwrapped": {}}))
+    for _ in range(2):
+        with pytest.raises(AnswerInDoubt, match=r'journaled_tools.*book.allow_host\("127.0.0.1"\)'):
+            answer(book, function)
+        assert (answer(book, function, keep=True), office.letters) == ("Done.", 1)
+    assert "token-1234" not in book.core.snapshot_of("letter").model_dump_json()
+
+    with agentbook.open(settings=book.settings, worker=False) as other:
+        other.allow_host("127.0.0.1")
+    assert (answer(book, function), office.letters) == ("Done.", 2)
+    book.allow_host("127.0.0.1", allowed=False)
+    with pytest.raises(AnswerInDoubt):
+        answer(book, function)
+
+
+@pytest.mark.parametrize("change", [{"text": "Write kindly."}, {"reread": True}], ids=["edit", "update"])
+def test_a_try_halts_before_the_request(book, office, change):
+    answer(book, office.write)
+    with pytest.raises(RunHalted, match="was not sent"):
+        answer(book, office.write, **change)
+    with pytest.raises(RunHalted, match="was not sent"):
+        answer(book, office.write, "Write briefly.")
+    assert office.letters == 1
+
+
+def test_the_request_needs_an_approval_once_it_is_wrapped(book, office):
+    def wrapped(text):
+        def send():
+            office.post()
+
+        reply = office.ask(text)
+        journaled_tools([send])[0]()
+        return reply
+
+    answer(book, office.write)
+    run = book.start(FunctionAgent(wrapped, name="clerk"), "Write.", cell="letter")
+    (approval,) = run.pending(600)
+    assert ("outside any tool" in approval.prompt, office.letters) == (True, 1)
+    run.approve(approval.subject)
+    assert (run.wait(), answer(book, wrapped), office.letters) == ("Done.", "Done.", 2)
+
+
+@pytest.mark.filterwarnings("ignore:Agent clerk gets this follow-up")
+def test_a_new_message_sends_its_own_request(book, office):
+    run = book.start(FunctionAgent(office.write, name="clerk"), "Write.", cell="letter", conversation=True)
+    run.wait()
+    run.follow_up("Write again.", request_id=f"{CELL_REQUEST}1")
+    assert (run.wait(), office.letters) == ("Done.", 2)
+
+
+def test_a_batch_asks_before_it_checks_its_rows(book, office):
+    def table():
+        return book.map(FunctionAgent(office.write, name="clerk"), ["Ada", "Bob"], name="letters")
+
+    table()
+    with pytest.raises(AnswerInDoubt, match="In 2 of 2 rows.*allow_host"):
+        table()
+    assert office.letters == 2
+
+
+def test_a_finished_block_does_not_send_the_request_again(book, office):
+    def cell():
+        with journaled("letter", book=book):
+            return office.write("Write.")
+
+    cell()
+    with pytest.raises(UsageError, match="was not sent.*allow_host"):
+        cell()
+    assert office.letters == 1
+    book.allow_host("127.0.0.1")
+    assert (cell(), office.letters) == ("Done.", 2)
+
+
+@pytest.mark.parametrize("route", ["agent", "block"])
+def test_the_original_of_a_wrapped_tool_does_not_run_again(book, office, route):
+    def send():
+        office.letters += 1
+        return "sent"
+
+    wrapper = journaled_tools([send])
+
+    def cell(text, tools, **options):
+        if route == "agent":
+            return answer(book, lambda text: office.ask(text, tools), text, **options)
+        with journaled("letter", book=book, **options):
+            return office.ask(text, tools)
+
+    cell("Write.", [send])
+    for text in ("Write.", "Write kindly."):
+        with pytest.raises(UsageError, match="`send` without its wrapper"):
+            cell(text, [send])
+    assert office.letters == 1
+    if route == "block":
+        assert cell("Write.", wrapper, reread=True) == cell("Write.", wrapper) == "Done."
+
+
+@pytest.mark.parametrize("host", ["https://example.com", "example.com:443", "", None])
+def test_an_address_is_no_host(book, host):
+    with pytest.raises(ConfigError, match="without a scheme or port"):
+        book.allow_host(host)
