@@ -18,13 +18,13 @@ from IPython.core.magic import (
 import agentbook
 from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.runnables import declared_in
-from agentbook.base.errors import AgentbookError, ConfigError, RunNotFound
+from agentbook.base.errors import AgentbookError, AnswerInDoubt, ConfigError, RunNotFound
 from agentbook.base.ids import check_any_run_id, first_try, try_number
 from agentbook.base.lazy_names import resolved
 from agentbook.base.notices import echo
 from agentbook.base.wrappers import not_an_agent, wrap_foreign
 from agentbook.book import Run
-from agentbook.cell_identity.origin import own_name
+from agentbook.cell_identity.origin import is_unattended, own_name
 from agentbook.notebook.cell_requests import (
     CellRequest,
     last_run,
@@ -61,6 +61,8 @@ def magic(
                 args = Arguments(prefix + method.__name__, usage, hint=hint).read(line)
                 return method(self, args, *text)
             except AgentbookError as error:
+                if isinstance(error, AnswerInDoubt) and is_unattended():
+                    raise  # IPython only prints its own error, so a job would fail without a message
                 raise UsageError(str(error)) from None
 
         del call.__wrapped__  # Colab's IPython 7 would check each call against the method's signature

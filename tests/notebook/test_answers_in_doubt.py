@@ -1,5 +1,7 @@
 """A cell or a batch whose recorded answer is in doubt, and the buttons of its card, in a real kernel."""
 
+import uuid
+
 import pytest
 from support.widget_requests import ask
 
@@ -30,9 +32,9 @@ analyst = Agent("analyst", model=reporting, tools=[total, mail])
 
 
 @pytest.fixture
-def turn(kernel, request):
+def turn(kernel):
     """Return the function that starts a cell which has answered before a sale."""
-    name = request.node.name.replace("[", "-").strip("]")[-40:]
+    name = uuid.uuid4().hex
 
     def begin(options="", **more):
         return kernel.begin(f"%%turn analyst -o run --run {name} {options}\nReport.", cellId=name, **more)
@@ -59,17 +61,17 @@ def test_a_waiting_cell_continues_after_one_click(kernel, turn, button, answer):
 
     ask(kernel, cell.chat, type=button)
 
-    assert (cell.wait().errors, kernel.value("run.wait()")) == ([], answer)
+    assert (cell.wait().refusal, kernel.value("run.wait()")) == ("", answer)
     assert "question" not in frame(kernel, cell)
-    assert (turn().wait().errors, kernel.value("run.wait()")) == ([], answer)
+    assert (turn().wait().refusal, kernel.value("run.wait()")) == ("", answer)
 
 
 def test_nothing_below_a_cell_that_has_raised_gets_its_answer_before_the_click(kernel, turn):
     cell = turn().wait()
-    assert all(part in cell.errors[0] for part in ("1200 → 1600", "--keep", "--reread"))
+    assert all(part in cell.refusal for part in ("1200 → 1600", "--keep", "--reread"))
     assert "1200 → 1600" in cell.card
     for below in ("run.wait()", "%followup And now?"):
-        assert "may be out of date" in kernel.execute(below).errors[0]
+        assert "may be out of date" in kernel.execute(below).refusal
 
     ask(kernel, cell.chat, type="keep_answer")
 
@@ -79,9 +81,9 @@ def test_nothing_below_a_cell_that_has_raised_gets_its_answer_before_the_click(k
 
 @pytest.mark.parametrize("allow_stdin", [False, True], ids=["a program", "a console"])
 def test_a_waiting_cell_raises_if_nobody_can_click(kernel, turn, allow_stdin):
-    assert "--keep" in turn("--wait", allow_stdin=allow_stdin).wait().errors[0]
-    assert turn("--wait --keep", allow_stdin=allow_stdin).wait().errors == []
-    assert turn("--wait", allow_stdin=allow_stdin).wait().errors == []
+    assert "--keep" in turn("--wait", allow_stdin=allow_stdin).wait().refusal
+    assert turn("--wait --keep", allow_stdin=allow_stdin).wait().refusal == ""
+    assert turn("--wait", allow_stdin=allow_stdin).wait().refusal == ""
 
 
 @pytest.mark.parametrize(("button", "answer"), [("keep_answer", "It is 1200."), ("update", "It is 1600.")])
@@ -93,7 +95,7 @@ def test_one_click_decides_for_all_rows_of_a_batch(kernel, button, answer):
     table()
     kernel.execute("shop.total = 1600")
     cell = table()
-    assert "In 3 of 3 rows" in cell.errors[0]
+    assert "In 3 of 3 rows" in cell.refusal
     kernel.until(lambda: any(told.get("question") for told in kernel.told(cell.batch)))
 
     kernel.send(cell.batch, {"type": button})

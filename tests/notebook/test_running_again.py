@@ -125,7 +125,7 @@ class Desk:
             return "asks"
         if any(request.path.startswith("/v1") for request in self._server.asked):
             return "sent" if f"Answer of {values['MODEL']}" in shown else shown
-        if "may be out of date" in str(cell.errors):
+        if "may be out of date" in cell.refusal:
             return "in doubt"
         if "Answer of small" not in shown.replace("returned: 'Answer of small", ""):
             return "refused" if any(name in shown for name in ("OperationRejected", "StepMismatch")) else shown

@@ -251,7 +251,7 @@ class Notebook:
         """Execute a cell that must ask, and then keep its answer."""
         before = self._world.counts.copy()
         cell = self._kernel.execute(f"%%turn agent -o asked\n{row.message}", cellId=_digest(row.name))
-        assert re.search(_KEPT, str(cell.errors)), "the cell does not ask"
+        assert re.search(_KEPT, cell.refusal), "the cell does not ask"
         assert (self._world.counts - before).keys().isdisjoint({"request", "effect"})
         self._turn(row, "--keep")
         return self._turn(row)

@@ -30,6 +30,7 @@ from agentbook import Book, OperationRejected, Run
 from agentbook.base.ids import first_try, root_of, try_number
 from agentbook.durable.runs import storage
 from agentbook.live_views.chat_actions import act
+from agentbook.reuse import reviews
 from support.agents.paying_clerk import REWORDS, SPRUNG, TRAP, calls_in, status_of, store_data
 from support.kernels import Cell, Kernel
 from support.vs_code import Document
@@ -447,9 +448,8 @@ class User:
     def _check_named(self, step: Step, cell: Cell) -> None:
         if step.cell == "batch":
             shown = str([output.content for output in cell.outputs])
-            assert ("reread=True" if step.tool == "quote" else "You have kept") in shown, (
-                f"the batch does not say that it has kept {step}"
-            )
+            notice = "reread=True" if step.tool == "quote" else "You have kept"
+            assert notice in shown, f"the batch does not say that it has kept {step}"
             return
         self._until(lambda: re.search(rf"^    \w+ {CONVERSATION[step.cell]} \(", cell.card, re.MULTILINE))
         notice = f"`{step.tool}` now (returns|fails)"
@@ -642,7 +642,7 @@ class User:
             return cell.has_ended
 
         self._until(has_ended)
-        if "may be out of date" in str(cell.wait().errors):
+        if "may be out of date" in cell.wait().refusal:
             self._keep_answers()
             cell = self._send(name, self._options[name])
             self._until(has_ended)

@@ -358,6 +358,11 @@ class Cell:
         return ["\n".join(each.content["traceback"]) for each in self.outputs if each.kind == "error"]
 
     @property
+    def refusal(self) -> str:
+        """Its errors, and a magic's `UsageError`, which IPython only prints."""
+        return "".join([*self.errors, self.text.partition("UsageError: ")[2]])
+
+    @property
     def result(self) -> dict[str, str]:
         """Its value, by MIME type."""
         return next(each.content["data"] for each in self.outputs if each.kind == "execute_result")

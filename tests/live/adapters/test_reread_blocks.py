@@ -106,9 +106,7 @@ def test_a_script_reads_again_only_if_it_asks_and_then_keeps_the_new_answer(stor
 def test_a_read_that_an_effect_may_have_changed_asks_once_for_each_result(store, notebook, policy):
     store.cell("stock order", **policy)
     store.stock = 14
-    with pytest.raises(
-        AnswerInDoubt, match=r"(?s)`stock` now returns something else \('5' → '14'\).*keep=True.*reread="
-    ):
+    with pytest.raises(AnswerInDoubt, match=r"(?s)something else \('5' → '14'\).*keep=True.*reread="):
         store.cell("stock order", **policy)
     assert store.cell("stock order", keep=True, **policy) == store.cell("stock order", **policy) == "5 ordered"
     store.stock = 15
@@ -212,7 +210,7 @@ def test_a_completed_durable_call_asks_about_a_changed_read(book):
     for reread in (False, False, True):
         assert asyncio.run(shop.run(durable=Durable("order", book=book, reread=reread))) == "go, 5"
     stock = "7"
-    with pytest.raises(AnswerInDoubt, match="(?s)`pay` now returns something else.*fork"):
+    with pytest.raises(AnswerInDoubt, match=r"(?s)`pay` now returns something else.*fork"):
         asyncio.run(shop.run(durable=Durable("order", book=book, reread=True)))
     for options in ({"keep": True}, {"reread": True}):
         assert asyncio.run(shop.run(durable=Durable("order", book=book, **options))) == "go, 5"

@@ -140,7 +140,7 @@ def test_a_batch_asks_before_it_checks_its_rows(book, office):
         return book.map(FunctionAgent(office.write, name="clerk"), ["Ada", "Bob"], name="letters")
 
     table()
-    with pytest.raises(AnswerInDoubt, match="In 2 of 2 rows.*allow_host"):
+    with pytest.raises(AnswerInDoubt, match=r"In 2 of 2 rows.*allow_host"):
         table()
     assert office.letters == 2
 
@@ -151,7 +151,7 @@ def test_a_finished_block_does_not_send_the_request_again(book, office):
             return office.write("Write.")
 
     cell()
-    with pytest.raises(UsageError, match="was not sent.*allow_host"):
+    with pytest.raises(UsageError, match=r"was not sent.*allow_host"):
         cell()
     assert office.letters == 1
     book.allow_host("127.0.0.1")

@@ -400,7 +400,7 @@ def test_a_check_needs_no_api_key_and_asks_about_a_change_that_it_cannot_answer(
     assert answer(book, agent()) == first
     assert log == ["read price"]
     data["price"] = "12"
-    with pytest.raises(AnswerInDoubt, match="`look` now returns something else.*No new try.*ANTHROPIC_API_KEY"):
+    with pytest.raises(AnswerInDoubt, match=r"`look` now returns something else.*No new try.*ANTHROPIC_API_KEY"):
         answer(book, agent())
     assert answer(book, agent(), keep=True) == answer(book, agent()) == first
 

@@ -167,7 +167,8 @@ def test_an_edited_effect_says_that_it_keeps_its_result(book):
 
 def test_the_line_on_reads_is_short_and_inert_whatever_the_names_and_errors():
     names = [f"<b>`\x1b{'x' * 500}{number}" for number in range(50)]
-    doubts = doubts_about([DifferentRead(name, "fails", "", "", 1, f"<i>\n{name}") for name in names], "")
+    short = [f"{number}{name}" for number, name in enumerate(names)]
+    doubts = doubts_about([DifferentRead(name, "fails", "", "", 1, f"<i>\n{name}") for name in short], "")
     checked = Checked(tuple(names), doubts, dict.fromkeys(names, "safe"), f"<i>\n{names}")
 
     line = reads_line(checked, is_recorded=True)

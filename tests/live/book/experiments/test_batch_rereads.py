@@ -154,7 +154,7 @@ def test_a_read_that_differs_from_itself_pays_for_no_row(book):
         return book.map(planned_agent("search $", more=more), list("abc"), name="stock")["output"].tolist()
 
     first = table()
-    with pytest.raises(AnswerInDoubt, match="In 3 of 3 rows.*cache=True"):
+    with pytest.raises(AnswerInDoubt, match=r"In 3 of 3 rows.*cache=True"):
         table()
     assert logged("request") == []
     assert (table(cache=True), log) == (first, [])
