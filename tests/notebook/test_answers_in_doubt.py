@@ -56,7 +56,7 @@ def test_a_waiting_cell_continues_after_one_click(kernel, turn, button, answer):
     cell = turn("--wait")
     kernel.until(lambda: cell.displays)
     kernel.send(cell.chat, {"type": "here"})
-    assert frame(kernel, cell)["question"] == {"keep": True, "update": True}
+    assert frame(kernel, cell)["question"] == {"keep": True, "update": True, "allow": ""}
     assert not cell.has_ended
 
     ask(kernel, cell.chat, type=button)

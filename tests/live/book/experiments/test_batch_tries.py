@@ -28,7 +28,7 @@ def test_rows_pay_only_for_changed_calls_and_ask_before_another_effect(book, mak
     def table(*plan, **options):
         return book.map(make(*plan, **options), ["a", "b"], name="rows")
 
-    first = table("mail $", "read")
+    table("mail $", "read")
     log.clear()
     fixed = table("mail $", "read", read=edited_read)
     assert fixed["output"].tolist() == ["sent a; saw the fix", "sent b; saw the fix"]
@@ -36,7 +36,8 @@ def test_rows_pay_only_for_changed_calls_and_ask_before_another_effect(book, mak
     log.clear()
     assert table("mail $", "read", read=edited_read).equals(fixed)
     undone = table("mail $", "read")
-    assert (undone["output"].tolist(), tries_of(undone), log) == (first["output"].tolist(), ["try3"] * 2, [])
+    assert undone["output"].tolist() == ["sent a; saw nothing", "sent b; saw nothing"]
+    assert (tries_of(undone), logged("mail")) == (["try3"] * 2, [])
     assert {info.id for info in book.runs(batch="rows")} == set(undone["run"])
 
     held = table("mail dear $")

@@ -9,7 +9,7 @@ from support.library_shop import calls
 from support.providers.script import Answer
 from support.providers.server import ModelServer
 
-from agentbook import AgentbookWarning, FunctionAgent, journaled_tools
+from agentbook import AgentbookWarning, AnswerInDoubt, FunctionAgent, journaled_tools
 
 
 def respond(_, body):
@@ -67,12 +67,18 @@ def test_a_hidden_change_starts_a_try_and_its_undo_is_free(book, library):
     assert library.paid == ["cup"]
 
 
-@pytest.mark.parametrize("instructions", [lambda: uuid.uuid4().hex, lambda: {}["API_KEY"]], ids=["volatile", "raises"])
-def test_rows_that_cannot_be_checked_are_returned_with_a_warning(book, library, instructions):
+def test_rows_whose_requests_differ_in_each_execution_are_returned_with_a_warning(book, library):
     old = book.map(library.agent, ["a"], name="v1")
-    library.instructions = instructions
-    with pytest.warns(AgentbookWarning, match="Not checked, because"):
+    library.instructions = lambda: uuid.uuid4().hex
+    with pytest.warns(AgentbookWarning, match="differ in each execution"):
         assert book.map(library.agent, ["a"], name="v1").equals(old)
+
+
+def test_rows_whose_code_now_raises_ask(book, library):
+    book.map(library.agent, ["a"], name="v1")
+    library.instructions = lambda: {}["API_KEY"]
+    with pytest.raises(AnswerInDoubt, match="The code now stops"):
+        book.map(library.agent, ["a"], name="v1")
 
 
 @pytest.mark.filterwarnings("ignore::agentbook.AgentbookWarning")
