@@ -62,8 +62,9 @@ class Dashboard {
     this.table.filter.addEventListener("input", () => announce(this.table.notice, ""));
     this.table.tools.prepend(this.back);
     this.table.tools.append(this.resume);
+    this.howToPrune = make("div", { class: "ab-quiet ab-prune" });
     this.root = make("div", { class: "agentbook-run ab-dashboard", role: "group", "aria-label": "Runs of the book" });
-    this.root.append(this.top, this.needs.root, this.report, this.table.root);
+    this.root.append(this.top, this.needs.root, this.report, this.table.root, this.howToPrune);
     el.append(this.root);
 
     this.ticking = setInterval(() => this.state && this.draw(), TICK);
@@ -128,6 +129,7 @@ class Dashboard {
     const { title, headline, alarm, batch, more, full, text, progress } = this.state;
     this.title.replaceChildren(bdi(title));
     this.headline.textContent = headline;
+    this.howToPrune.textContent = this.state.how_to_prune;
     announce(this.alarm, alarm && `● ${alarm}`);
     this.progress.hidden = !progress;
     this.bar.value = progress?.fraction ?? 0;

@@ -27,6 +27,7 @@ AGENT_OF_FIRST_RELEASE = (
     "agentbook 0.1.0 has recorded an agent without an id in this run. This version cannot continue that agent, and a "
     "new start would repeat its effects. Finish the run with version 0.1.0 and the old code."
 )
+PRUNE_COMMAND = "agentbook control purge --older-than 30d --notebooks"
 NEW_ID_REPEATS = "A new run id repeats every call, including unsafe ones."
 DETAIL = " · "
 

@@ -31,6 +31,8 @@ from agentbook.book.waiting.waiting_reasons import for_this_book
 from agentbook.cli.output import BAD_NEWS, AsJson, RunId, as_json, bad_news, console, say, say_lines, short_duration
 from agentbook.durable.journal.records import Commit, Pause, Record
 from agentbook.durable.runs import storage
+from agentbook.durable.runs.kept_runs import WhyKept
+from agentbook.durable.runs.retention import old_runs
 from agentbook.views.graph.formats import Direction, Format
 from agentbook.views.run_facts import RunFigures
 from agentbook.views.timeline.text import legend
@@ -40,6 +42,13 @@ from agentbook.views.words import joined, plural, still_waits
 Force = Annotated[bool, typer.Option("--force", help="Take the run over from a live holder, and fence it.")]
 _MOST_JOURNALS = 1000
 """The number of newest runs whose journals a list reads, so that a list of all runs stays fast."""
+
+_NAMED = 5
+_WHY_KEPT: dict[WhyKept, str] = {
+    "notebook": "of notebooks, cells or batches: add --notebooks to remove them",
+    "unresolved": "because of an unresolved outcome: resolve the call, or purge each run by its id",
+    "unreadable": "whose journal cannot be read: purge each run by its id",
+}
 
 _MIN_CAUSE_WIDTH = 24
 """The minimum width of the cause column. With less room, the cause gets its own line."""
@@ -191,23 +200,37 @@ def cancel(run: Run, reason: Why = None) -> None:
 def purge(
     book: Book,
     run: Annotated[str | None, typer.Argument(metavar="RUN", help="The run's id.", show_default=False)] = None,
-    older_than: Annotated[str | None, typer.Option(help="All runs that ended longer ago than this: 30d, 12h.")] = None,
+    older_than: Annotated[str | None, typer.Option(help="The runs that ended longer ago than this: 30d, 12h.")] = None,
+    notebooks: Annotated[
+        bool, typer.Option("--notebooks", help="With --older-than, include the runs of notebooks, cells and batches.")
+    ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="With --older-than, only list the runs.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
-    """Delete ended runs permanently, with their records, values and events."""
+    """Delete ended runs permanently, with their records, values and events.
+
+    --older-than keeps the runs with an unresolved outcome. Resolve those, or purge each by its id.
+    """
     if run is None and older_than is not None:
-        _purge_old(book, older_than, dry_run=dry_run, yes=yes)
-    elif run is None or older_than is not None or dry_run:
-        raise UsageError("Specify either RUN or --older-than, such as --older-than 30d. --dry-run needs --older-than.")
+        _purge_old(book, older_than, notebooks=notebooks, dry_run=dry_run, yes=yes)
+    elif run is None or older_than is not None or dry_run or notebooks:
+        raise UsageError(
+            "Specify either RUN or --older-than, such as --older-than 30d. --dry-run and --notebooks need --older-than."
+        )
     elif yes or typer.confirm(f"Delete all data of run {run}?", abort=True):
         say(book.core.service.call(operations.purge, book.core, run).text)
 
 
-def _purge_old(book: Book, older_than: str, *, dry_run: bool, yes: bool) -> None:
-    old = book.prune(parse_duration(older_than), dry_run=True)
+def _purge_old(book: Book, older_than: str, *, notebooks: bool, dry_run: bool, yes: bool) -> None:
+    reasons = book.core.call(old_runs, parse_duration(older_than), notebooks=notebooks)
+    for why, explanation in _WHY_KEPT.items():
+        kept = [run for run, reason in reasons.items() if reason == why]
+        if kept:
+            more = ", …" if kept[_NAMED:] else ""
+            say(f"keeping {plural(len(kept), 'run')} ({', '.join(kept[:_NAMED])}{more}) {explanation}")
+    old = [run for run, reason in reasons.items() if reason is None]
     if not old:
-        say(f"no run ended more than {older_than} ago")
+        say(f"no {'other ' if reasons else ''}run ended more than {older_than} ago")
     elif dry_run:
         say_lines("\n".join(old))
         say(f"{plural(len(old), 'run')} would be removed", "dim")

@@ -16,6 +16,8 @@ from typing import Literal, cast
 
 from agentbook.base.clock import SystemClock
 from agentbook.base.errors import NEW_BOOK_FORGETS, AgentbookError, FormatVersion, ServerError
+from agentbook.base.halt_messages import PRUNE_COMMAND
+from agentbook.base.media_types import size_in_words
 from agentbook.base.settings import Settings
 from agentbook.jetstream.client.connection import Connection, check_version, connect, parse
 from agentbook.jetstream.client.messages import Target
@@ -40,6 +42,7 @@ from agentbook.jetstream.client.streams import (
     layout,
     mismatches,
     not_served,
+    stored_bytes,
 )
 from agentbook.jetstream.replica_health import ReplicaFault, replica_faults
 from agentbook.jetstream.server import embedded
@@ -218,6 +221,8 @@ async def _server(
                 checks.append(replication)
         can_read_runs = complete and has_leaders and all(check.verdict != "fail" for check in checks)
         checks += map(_faulty_replica, faults)
+        if complete and has_leaders and not faults:
+            checks.append(await _size(connection))
         if can_read_runs and more is not None:
             checks += await more(connection)
         return checks
@@ -231,6 +236,11 @@ async def _server(
         return [Check("connection", "fail", f"JetStream at {target.url} stopped responding ({error})", advice)]
     finally:
         await connection.close()
+
+
+async def _size(connection: Connection) -> Check:
+    size = size_in_words(await stored_bytes(connection))
+    return Check("size", "ok", f"{size} stored", f"to prune the book, run `{PRUNE_COMMAND}`")
 
 
 def _faulty_replica(fault: ReplicaFault) -> Check:
@@ -278,7 +288,7 @@ async def _write(connection: Connection, durability: str | None = None) -> list[
     except PermissionDenied:
         return []  # reported by `_permissions`
     except StreamFull as error:
-        advice = "run `agentbook control purge --older-than AGE`, or raise the limit of the stream, account or server"
+        advice = f"run `{PRUNE_COMMAND}`, or raise the limit of the stream, account or server"
         return [Check("writing", "fail", f"storage is full ({error})", advice)]
     except PublishError:
         return [Check("writing", "fail", "the server responds, but cannot store messages", SERVER_ADVICE)]

@@ -118,15 +118,30 @@ def test_another_notebook_gets_a_run_only_when_its_kernel_is_gone_and_says_so(ke
     assert "by first.ipynb, which has different code for `clerk`" in kernel.value("book.get('theirs').timeline")
 
 
+@pytest.mark.rule("nothing-is-deleted-unasked")
+def test_the_runs_of_a_kernel_are_pruned_only_on_request(kernel):
+    name = turn(kernel, "Keep this for a year.")
+    ran(kernel, "book.start(talker, 'Hi.', run_id='started').wait()")
+    ran(kernel, "await book.once('event', lambda: 'handled')")
+    ran(kernel, "async with book.run('block') as block:\n    await block.complete(None)")
+    ran(kernel, "from datetime import timedelta; from agentbook.durable.runs.retention import prune")
+    runs = {name, "started", "once-event", "block"}
+
+    on_request = "book.core.call(prune, timedelta(0), notebooks=True, dry_run=True)"
+    kernel.until(lambda: kernel.value(f"{runs}.issubset({on_request})") == "True")
+    assert kernel.value("book.prune(0)") == "[]"
+
+
 def test_answered_turn_counts_as_finished_until_a_follow_up(kernel):
     name = turn(kernel, "What do we know about the refunds of ada and ben?")
     assert kernel.value("run.info.title") == "'What do we know about the refunds of ada and ben?'"
     kernel.execute("from agentbook.book.run import as_loaded")
+    kernel.execute("from datetime import timedelta; from agentbook.durable.runs.retention import old_runs")
     for true in (
         "run.info.finished",
         "run.id in [each.id for each in book.runs('completed')]",
         "as_loaded(run).info.finished",
-        "run.id in book.prune(0, dry_run=True)",
+        "run.id in book.core.call(old_runs, timedelta(0), notebooks=True)",
         "run.resume() == 'ended'",
         "run.cancel() or run.info.finished",
         "bool([each async for each in run.stream()])",

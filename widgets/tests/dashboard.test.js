@@ -39,6 +39,7 @@ const runs = (lines, more = {}) => ({
   more: 0,
   halts: [],
   headline: "1 running",
+  how_to_prune: "",
   alarm: "",
   ...more,
 });
@@ -76,6 +77,11 @@ test("a change makes that line anew and no other, and keeps the focus", async ()
   assert.match(el.querySelectorAll(".ab-line")[1].textContent, /✓ completed/);
   assert.equal(document.activeElement.title, "b");
   assert.match(el.querySelector(".ab-top").textContent, /1 completed/);
+});
+
+test("the dashboard says how to prune the book", async () => {
+  const { el } = await open([line("a")], { how_to_prune: "To prune the book: agentbook control purge" });
+  assert.match(el.querySelector(".ab-prune").textContent, /agentbook control purge/);
 });
 
 test("new runs come first and old ones go", async () => {

@@ -39,7 +39,6 @@ from agentbook.history.run_history import History
 from agentbook.history.story import call_tree
 from agentbook.reuse import originals
 from agentbook.reuse.forks import NO_VALUE, ForkChange, fork_id, fork_of_nothing
-from agentbook.reuse.old_tries import explaining_drop
 from agentbook.reuse.originals import Original
 
 
@@ -233,9 +232,8 @@ class _NewFork:
         initial_state = self._was.initial_state
         values = frozen.stored_values()
         read = self._read_from_file if self._is_file else None
-        async with explaining_drop(connection, self._was.run):
-            await state_store.keep_initial(connection, run, initial_state, read)
-            await state_store.keep(connection, run, values, read)
+        await state_store.keep_initial(connection, run, initial_state, read)
+        await state_store.keep(connection, run, values, read)
         if self._change.trusted:
             await trust.mark_values(connection, await state_store.initial_values(connection, initial_state))
             for call in frozen.calls:

@@ -39,7 +39,6 @@ from agentbook.history.calls import Call
 from agentbook.history.run_history import History
 from agentbook.history.story import call_tree
 from agentbook.jetstream.client.connection import Connection
-from agentbook.reuse.old_tries import explaining_drop
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -117,10 +116,9 @@ async def read_tree_with_state(connection: Connection, run: str) -> list[Whole]:
     """Like `read_tree`, and add the objects of every state of the tree to the root's `blobs`."""
     tree = await read_tree(connection, run)
     blobs = tree[0].blobs
-    async with explaining_drop(connection, run):
-        for listing in _listings(tree):
-            blobs[listing] = await state_store.fetch(connection, listing)
-        blobs |= await state_store.fetch_values(connection, _stored_values(tree, blobs.__getitem__))
+    for listing in _listings(tree):
+        blobs[listing] = await state_store.fetch(connection, listing)
+    blobs |= await state_store.fetch_values(connection, _stored_values(tree, blobs.__getitem__))
     return tree
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Concatenate
@@ -91,7 +90,6 @@ class Runtime:
         run_of_cell: The id of the run that each notebook cell last started or found again, by `Origin.starter`.
         unchanged_tries: The tries that a check has left as they were.
         cell_messages: The messages that each conversation's newest handle of a cell follows, by its first try's id.
-        cleanups: The tasks that are dropping the values of old tries.
         last_writers: The writers that existed when the book began to close.
     """
 
@@ -114,7 +112,6 @@ class Runtime:
     run_of_cell: dict[str, str] = field(default_factory=dict[str, str])
     unchanged_tries: set[str] = field(default_factory=set[str])
     cell_messages: dict[str, set[str]] = field(default_factory=dict[str, set[str]])
-    cleanups: set[asyncio.Task[None]] = field(default_factory=set[asyncio.Task[None]])
     last_writers: list[Writer] = field(default_factory=list[Writer])
 
     @property

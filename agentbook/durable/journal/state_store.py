@@ -87,7 +87,8 @@ async def fetch(connection: Connection, digest: str) -> bytes:
     if data is None:
         raise JournalTruncated(
             f"A value of a run's state (object {digest}) is missing from the object store or damaged. Unless the "
-            "run was purged, restore a backup."
+            "run was purged, restore a backup. If it is an old try of a cell, agentbook 0.3.0 or older may have "
+            "deleted the value: to compute it again, undo your edits and run the cell."
         )
     cache.add({digest: data})
     return data

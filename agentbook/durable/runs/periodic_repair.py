@@ -25,6 +25,7 @@ from agentbook.durable.runs.copied_calls import resolve_copies
 from agentbook.durable.runs.dispatching import ensure, halts_of
 from agentbook.durable.runs.events import StepEvent, end_id, event_of
 from agentbook.durable.runs.halted_duplicates import resume_duplicate
+from agentbook.durable.runs.kept_runs import KeptRuns
 from agentbook.durable.runs.liveness import Holder, ask_holder
 from agentbook.durable.runs.retention import finish_purge, is_expired, purge, remove_values_without_run
 from agentbook.durable.runs.run_index import IndexEntry, RunIndex
@@ -67,12 +68,17 @@ class PeriodicRepair:
     settled: float = _SETTLED_SECONDS
     late: float = _LATE_SECONDS
     _strays: set[str] = field(default_factory=set[str])
+    _kept: KeptRuns = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._kept = KeptRuns(self.connection)
 
     async def look(self, now: datetime, old_enough: float = math.inf) -> None:
         """Repair all unfinished runs, and then the next batch of finished ones.
 
         `now` is the server's time, and `old_enough` the highest snapshot sequence that may be purged (see `Ages`).
         """
+        self._kept = KeptRuns(self.connection)
         index = await RunIndex.read(self.connection)
         for entry in await index.unfinished():
             await self._try_to_reconcile(entry, now, old_enough)
@@ -130,7 +136,8 @@ class PeriodicRepair:
             await resolve_copies(self.connection, run)  # the run may have been busy when an original was resolved
         if run.unknown_steps and run.shown.ended:
             await review(self.connection, run.run)  # a late result may have resolved the call
-        expired = stored.seq <= old_enough and is_expired(run, age, self.retention)
+        is_old = stored.seq <= old_enough and is_expired(run, age, self.retention)
+        expired = is_old and await self._kept.why(run) is None
         if run.ended or expired:
             if expired:
                 await purge(self.connection, run.run, sweep=False)  # `remove_values_without_run` follows

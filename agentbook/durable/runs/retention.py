@@ -1,8 +1,8 @@
 """Retention: decide when a run has expired, and purge all of its data.
 
 An ended run is kept for a while, so that its result can be read and its id is not reused. It is then purged to free
-disk space. The periodic repair calls `is_expired` on each run.
-The user can `purge` one run or `prune` all old ones.
+disk space, unless `kept_runs.py` has a reason to keep it. The periodic repair checks each run.
+The user can `purge` any ended run, or `prune` the old ones.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
 from agentbook.durable.runs.control import end
 from agentbook.durable.runs.inputs import effective_snapshot
+from agentbook.durable.runs.kept_runs import KeptRuns, WhyKept
 from agentbook.durable.runs.snapshots import Final, RunSnapshot, StepSnapshot
 from agentbook.durable.runs.timers import now_of
 from agentbook.jetstream.client.connection import Connection
@@ -258,22 +259,31 @@ def _tombstone(run: RunSnapshot, at: str) -> RunSnapshot:
     )
 
 
-async def _older_than(connection: Connection, age: timedelta) -> list[str]:
+async def old_runs(connection: Connection, age: timedelta, *, notebooks: bool) -> dict[str, WhyKept | None]:
+    """Return the runs that ended more than `age` ago, oldest first, each with the reason why `prune` keeps it."""
     now = await connection.read_clock()
-    found: list[tuple[int, str]] = []
-    for stored in await storage.newest(connection):
+    kept = KeptRuns(connection, keeps_notebooks=not notebooks)
+    found: dict[str, WhyKept | None] = {}
+    for stored in sorted(await storage.newest(connection), key=lambda stored: stored.seq):
         name = stored.subject.rpartition(".")[2]
         with storage.unless_unreadable(name):
             run = await effective_snapshot(connection, storage.decode_snapshot(stored.data, name))
             elapsed = now - datetime.fromisoformat(stored.time)
             if is_expired(run, elapsed.total_seconds(), age.total_seconds()):
-                found.append((stored.seq, name))
-    return [name for _, name in sorted(found)]
+                found[name] = await kept.why(run)
+    return found
 
 
-async def prune(connection: Connection, older_than: timedelta, *, dry_run: bool = False) -> list[str]:
-    """Purge every run that ended more than `older_than` ago, and return their ids."""
-    old = await _older_than(connection, older_than)
+async def prune(
+    connection: Connection, older_than: timedelta, *, notebooks: bool = False, dry_run: bool = False
+) -> list[str]:
+    """Purge the runs that a retention period of `older_than` would, and return their ids.
+
+    Args:
+        notebooks: also purge the runs of notebooks, cells and batches.
+    """
+    reasons = await old_runs(connection, older_than, notebooks=notebooks)
+    old = [run for run, why_kept in reasons.items() if why_kept is None]
     if dry_run:
         return old
     purged_ids: list[str] = []

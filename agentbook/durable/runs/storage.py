@@ -46,6 +46,9 @@ from agentbook.jetstream.client.streams import ACCESS, JOURNAL, RUNS, exists
 
 log = logging.getLogger(__name__)
 
+NOTEBOOK_LABEL = "notebook"
+"""The label that tells the retention of a notebook's run that has no `Origin`, as in marimo or with `book.once`."""
+
 Read = Callable[[JsonValue], object]
 
 _WRITE = "Agentbook-Write"
@@ -73,7 +76,10 @@ _commits: dict[tuple[Connection, int], Commit] = {}
 async def create(connection: Connection, snapshot: RunSnapshot) -> Versioned | None:
     """Store a run's first snapshot, which reserves its id. Return None if the id is taken."""
     value = await spilled(connection, snapshot.run, snapshot.input, "the input")
-    return await save(connection, snapshot.model_copy(update={"input": value}), 0)
+    labels = snapshot.labels
+    if connection.notebook and not (snapshot.origin or snapshot.parent or snapshot.in_batch):
+        labels = {NOTEBOOK_LABEL: connection.notebook, **labels}
+    return await save(connection, snapshot.model_copy(update={"input": value, "labels": labels}), 0)
 
 
 async def with_input(connection: Connection, run: RunSnapshot) -> RunSnapshot:

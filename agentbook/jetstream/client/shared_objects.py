@@ -14,7 +14,6 @@ import secrets
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import nullcontext, suppress
-from typing import Literal
 
 from agentbook.base.concurrency import for_each
 from agentbook.base.failpoints import failpoint
@@ -37,9 +36,6 @@ _PAGE = 2**20
 _DIGESTS_PER_MESSAGE = 1000
 _DELETED_SINGLY = 32
 _READS = 3
-
-Mark = Literal["reduced", "minimal"]
-"""``reduced``: the owner may have given up some objects. ``minimal``: it has given up all that it can."""
 
 
 class SharedObjects:
@@ -117,21 +113,6 @@ class SharedObjects:
     async def release(self, owner: str, *, upto: int | None = None) -> None:
         """End an owner's ownerships, or only those up to a sequence. The next `sweep` deletes its objects."""
         await self._connection.purge(PAYLOADS, f"{self._uses}.*.{owner}", before=0 if upto is None else upto + 1)
-
-    async def keep_only(self, owner: str, digests: Collection[str], read: Callable[[str], Awaitable[bytes]]) -> None:
-        """End an owner's other ownerships. It must store nothing meanwhile. Raises as `keep`."""
-        started = await self.mark(owner, "reduced")
-        await self.keep(owner, digests, read)  # first, so that these objects have an owner at every moment
-        await self.release(owner, upto=started - 1)
-
-    async def mark(self, owner: str, mark: Mark) -> int:
-        """Note a fact about an owner until it is released, and return the note's sequence."""
-        return (await self._connection.publish_decided(f"{self._uses}.{mark}.{owner}", b"")).seq
-
-    async def marks(self, owner: str) -> set[str]:
-        """Return an owner's marks, and ``owner`` if it owns anything."""
-        subjects = await self._connection.subjects(PAYLOADS, f"{self._uses}.*.{owner}")
-        return {subject.split(".")[-2] for subject in subjects}
 
     async def sweep(self) -> None:
         """Delete every object that has no owner. Any number of processes may do so at any time."""

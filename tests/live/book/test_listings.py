@@ -317,14 +317,17 @@ def test_an_unknown_step_stays_pending_when_its_block_has_finished(book):
     assert [item.name for item in book.pending()] == ["pay"]
 
 
-def test_both_dashboards_show_the_size_of_the_store(book):
+def test_both_dashboards_show_the_size_of_the_store_and_how_to_prune_it(book):
     book.start(echo, "x" * 1_000_000).wait()
 
     with closing(LiveRuns(book)) as live:
         shown = book.core.service.call(live.dashboard, 25, RunQuery())
 
     assert shown.headline == "1 finished · 1.0 MB stored"
-    assert shown.headline in book._repr_mimebundle_()["text/html"]
+    assert "agentbook control purge --older-than 30d --notebooks" in shown.to_json()["how_to_prune"]
+    for text in book._repr_mimebundle_().values():
+        assert shown.headline in text
+        assert shown.how_to_prune in text
 
 
 def test_tables_mark_a_fork(book):

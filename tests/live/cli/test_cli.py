@@ -485,11 +485,24 @@ def test_steer_sends_a_follow_up_only_with_its_option(book, cli, held):
 
 def test_purge_takes_either_a_run_or_an_age_and_a_dry_run_deletes_nothing(book, cli):
     two_turns(book)
-    for arguments in ([], ["r", "--older-than", "0s"], ["r", "--dry-run"]):
+    for arguments in ([], ["r", "--older-than", "0s"], ["r", "--dry-run"], ["r", "--notebooks"]):
         assert "either RUN or --older-than" in cli("control", "purge", "--yes", *arguments, code=2)
     assert "1 run would be removed" in cli("control", "purge", "--yes", "--older-than", "0s", "--dry-run")
     assert "1 run removed" in cli("control", "purge", "--yes", "--older-than", "0s")
     assert book.runs() == []
+
+
+def test_doctor_shows_the_size_and_the_command_that_prunes_the_runs_of_cells(book, cli):
+    run = book.start(Agent("greeter", model=ScriptedModel(["Hello."])), "x" * 1_000_000, cell="ask")
+    run.wait()
+    size = next(check for check in cli.json("doctor") if check["name"] == "size")
+    assert size["found"].endswith(" MB stored")
+    assert "`agentbook control purge --older-than 30d --notebooks`" in size["advice"]
+
+    assert "keeping 1 run (ask) of notebooks" in cli("control", "purge", "--yes", "--older-than", "0s")
+    assert run.status == "completed"
+    assert "1 run removed" in cli("control", "purge", "--yes", "--older-than", "0s", "--notebooks")
+    assert run.status == "purged"
 
 
 def test_a_record_that_cannot_be_read_is_damage(new_book, agentbook_settings):

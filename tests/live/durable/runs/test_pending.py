@@ -275,8 +275,10 @@ def test_unreadable_runs_are_listed_and_hide_no_others(settings):
         assert "head" in cli(book, "show", "head")
         for name in ("newer", "head", "hole", "tail", "whole"):
             runs[name].cancel()
-        wait_until(lambda: len(book.prune(0, dry_run=True)) == 5)
-        assert set(book.prune(0)) == {"head", "hole", "tail", "whole"}
+        wait_until(lambda: "whole" in book.prune(0, dry_run=True))
+        assert book.prune(0) == ["whole"], "a damaged journal may hide an unresolved call"
+        for name in ("head", "hole", "tail"):
+            book.purge(name)
 
 
 def test_pending_waits_for_a_message_that_has_not_woken_its_run_yet(new_book):
