@@ -31,8 +31,7 @@ from agentbook.book.waiting.waiting_reasons import for_this_book
 from agentbook.cli.output import BAD_NEWS, AsJson, RunId, as_json, bad_news, console, say, say_lines, short_duration
 from agentbook.durable.journal.records import Commit, Pause, Record
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.kept_runs import WhyKept
-from agentbook.durable.runs.retention import old_runs
+from agentbook.durable.runs.retention import WhyKept, old_runs
 from agentbook.views.graph.formats import Direction, Format
 from agentbook.views.run_facts import RunFigures
 from agentbook.views.timeline.text import legend

@@ -25,9 +25,8 @@ from agentbook.durable.runs.copied_calls import resolve_copies
 from agentbook.durable.runs.dispatching import ensure, halts_of
 from agentbook.durable.runs.events import StepEvent, end_id, event_of
 from agentbook.durable.runs.halted_duplicates import resume_duplicate
-from agentbook.durable.runs.kept_runs import KeptRuns
 from agentbook.durable.runs.liveness import Holder, ask_holder
-from agentbook.durable.runs.retention import finish_purge, is_expired, purge, remove_values_without_run
+from agentbook.durable.runs.retention import KeptRuns, finish_purge, is_expired, purge, remove_values_without_run
 from agentbook.durable.runs.run_index import IndexEntry, RunIndex
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.durable.runs.storage import Versioned

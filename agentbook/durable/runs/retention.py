@@ -1,7 +1,7 @@
 """Retention: decide when a run has expired, and purge all of its data.
 
 An ended run is kept for a while, so that its result can be read and its id is not reused. It is then purged to free
-disk space, unless `kept_runs.py` has a reason to keep it. The periodic repair checks each run.
+disk space, unless `KeptRuns` has a reason to keep it. The periodic repair checks each run.
 The user can `purge` any ended run, or `prune` the old ones.
 """
 
@@ -10,8 +10,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from datetime import datetime, timedelta
+from typing import Literal
 
 from pydantic import BaseModel, ValidationError
 
@@ -19,18 +21,20 @@ from agentbook.base import codec
 from agentbook.base.errors import JournalError, RunNotFound, UsageError
 from agentbook.base.failpoints import failpoint
 from agentbook.base.ids import CELL_RECEIPTS, OPERATOR, new_claim_id, root_of
-from agentbook.durable.journal.effect_ledger import settle_before_purge
+from agentbook.durable.journal.effect_ledger import UNDECIDED, read_key, settle_before_purge
 from agentbook.durable.journal.fenced_writer import Place, TailMoved, Writer
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.reader import read_journal
 from agentbook.durable.journal.records import Purged, StepAttempt, ToolIntent, decode
 from agentbook.durable.journal.redaction import Redactor
+from agentbook.durable.journal.repeated_calls import earlier_calls
+from agentbook.durable.journal.unknown_outcomes import Start, is_unresolved
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.children import children_in
 from agentbook.durable.runs.control import end
 from agentbook.durable.runs.inputs import effective_snapshot
-from agentbook.durable.runs.kept_runs import KeptRuns, WhyKept
-from agentbook.durable.runs.snapshots import Final, RunSnapshot, StepSnapshot
+from agentbook.durable.runs.run_index import unfinished_runs
+from agentbook.durable.runs.snapshots import AGENT_STEP, Final, RunSnapshot, StepSnapshot
 from agentbook.durable.runs.timers import now_of
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.refusals import PublishError
@@ -50,6 +54,9 @@ _UNSEEN = 1 / 30
 
 _MARKS = 200
 """How many times per retention period the newest snapshot sequence is noted, to tell the age of snapshots later."""
+
+WhyKept = Literal["unresolved", "unreadable", "notebook"]
+"""``unreadable``: a damaged journal may hide an unresolved call."""
 
 
 class _Count(BaseModel, defer_build=codec.DEFER_BUILD):
@@ -117,6 +124,89 @@ def is_expired(run: RunSnapshot, age: float, retention: float) -> bool:
     """
     run = run.shown
     return run.ended and run.status != "purged" and run.parent is None and age > retention
+
+
+class KeptRuns:
+    """Decides which old runs stay: those of notebooks, and those with an unresolved outcome.
+
+    It reads a stored run just before the run would be purged. So the rule also holds for the runs of earlier versions,
+    and a run expires like any other once its last call is resolved. Create a new object for each pass over a book.
+
+    Args:
+        keeps_notebooks: False if the user has asked to purge the runs of notebooks too.
+    """
+
+    def __init__(self, connection: Connection, *, keeps_notebooks: bool = True) -> None:
+        self._connection = connection
+        self._keeps_notebooks = keeps_notebooks
+        self._pending_trees: set[str] | None = None
+
+    async def why(self, run: RunSnapshot) -> WhyKept | None:
+        """Return why a run must outlive its retention period, or None if it may be purged."""
+        if run.unknown_steps:
+            return "unresolved"
+        with storage.unless_unreadable(run.run, {}):
+            # This comes before any journal is read, because every sweep asks again about all old runs of notebooks.
+            if self._keeps_notebooks and await self._belongs_to_notebook(run):
+                return "notebook"
+            is_in_doubt = await self._is_in_pending_tree(run) or await self._has_unresolved_outcome(run)
+            return "unresolved" if is_in_doubt else None
+        return "unreadable"
+
+    async def _belongs_to_notebook(self, run: RunSnapshot) -> bool:
+        """Return True for a run of a cell or a batch, and for the runs that it has started or that are its forks."""
+        async for ancestor in self._lineage(run, through_forks=True):
+            has_cell = ancestor.origin is not None or ancestor.as_try is not None
+            if has_cell or ancestor.in_batch or storage.NOTEBOOK_LABEL in ancestor.labels:
+                return True
+        return False
+
+    async def _is_in_pending_tree(self, run: RunSnapshot) -> bool:
+        """Return True if a parent or child run has an unresolved call, for which the user may need the whole story."""
+        if run.started_by is None and run.starts_from is None:
+            return False
+        if self._pending_trees is None:
+            unfinished = await unfinished_runs(self._connection, {})
+            self._pending_trees = {await self._top_of(other) for other in unfinished if other.unknown_steps}
+        return await self._top_of(run) in self._pending_trees
+
+    async def _top_of(self, run: RunSnapshot) -> str:
+        lineage = [ancestor.run async for ancestor in self._lineage(run)]
+        return lineage[-1]
+
+    async def _lineage(self, run: RunSnapshot, *, through_forks: bool = False) -> AsyncIterator[RunSnapshot]:
+        """Yield a run, then the run that has started it, and so on, as far as they are stored."""
+        seen: set[str] = set()  # the original of a fork from a file may have the id of any run
+        while run.run not in seen:
+            seen.add(run.run)
+            yield run
+            source = run.started_by
+            if source is None and through_forks and run.fork is not None:
+                source = run.fork.of
+            current = None if source is None else await storage.load(self._connection, root_of(source))
+            if current is None or current.snapshot.status == "purged":
+                return
+            run = current.snapshot
+
+    async def _has_unresolved_outcome(self, run: RunSnapshot) -> bool:
+        """Read the journals, because `RunSnapshot.unknown_steps` does not mark every error in doubt."""
+        fold = await storage.fold_of(self._connection, run)
+        for item in await earlier_calls(self._connection, fold, {}):
+            if item.status == "doubtful" or (item.status == "unknown" and is_unresolved(item.call)):
+                return True
+        return await self._holds_undecided_key(run.run, run.step_name)
+
+    async def _holds_undecided_key(self, run: str, step: str) -> bool:
+        """Return True if a key waits for a resolution although its call has returned, as a deferred call does."""
+        records = await read_journal(self._connection, run, step)
+        for token in {record.once.token for record in records if isinstance(record, Start) and record.once}:
+            state = await read_key(self._connection, token)
+            if state is not None and state.entry.run == run and state.status in UNDECIDED:
+                return True
+        for child in children_in(records):
+            if await self._holds_undecided_key(child, AGENT_STEP):
+                return True
+        return False
 
 
 async def finish_purge(connection: Connection, run: RunSnapshot) -> bool:
