@@ -33,6 +33,7 @@ class ScratchBook:
         self.clock = clock
         self.server_clock = ServerClock()
         self.effect_salt = b""
+        self.notebook = ""
         self.api = SimpleNamespace(tries=_one_try)
         self.blobs = SimpleNamespace(get=self._get_value, put=self._put_value, size=self._ignore)
         self.send = self.purge = self.request = self._ignore

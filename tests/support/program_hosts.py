@@ -104,6 +104,7 @@ class World:
     settings, names, max_payload, server_instance = SETTINGS, Names(None), 1 << 20, ""
     outages = SimpleNamespace(recent=False, newcomer=False)
     effect_salt = b"salt"
+    notebook = ""
     has_jumped, lost = False, staticmethod(lambda: 0.0)
 
     def __init__(self, stored=(), bank=None, started=datetime(2026, 1, 1, tzinfo=UTC), deliveries=0):
