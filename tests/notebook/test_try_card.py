@@ -183,6 +183,19 @@ def test_each_exchange_says_what_was_checked_until_it_continues(kernel, option):
     assert "reads" in frame_of(kernel, opening.chat)
 
 
+def test_a_follow_up_that_is_run_by_hand_skips_no_cell_above_it(kernel):
+    def send(cell, text):
+        return kernel.execute(f"%followup --wait {text}", cellId=f"gap {cell}").refusal
+
+    kernel.execute(SHOP)
+    kernel.execute("%%turn shop --wait --run gap\nlamp", cellId="gap")
+    assert [send(cell, "desk") for cell in (1, 2, 3)] == ["", "", ""]
+    assert send(1, "lamp") == ""
+
+    assert "lacks 1 message" in send(3, "desk")
+    assert [send(cell, "desk") for cell in (2, 3)] == ["", ""]
+
+
 @pytest.mark.rule("update-reads-again")
 def test_update_starts_one_try_from_the_cards_message_which_the_cell_then_shows(kernel):
     def execute():

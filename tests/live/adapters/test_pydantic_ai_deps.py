@@ -19,7 +19,7 @@ from pydantic_ai import (
 )
 from pydantic_ai.models.function import FunctionModel
 
-from agentbook import AgentbookWarning, Durable, PydanticAgent
+from agentbook import AgentbookWarning, AnswerInDoubt, Durable, PydanticAgent
 
 pytestmark = pytest.mark.anyio
 
@@ -157,5 +157,8 @@ def test_a_check_runs_no_read_on_deps_that_are_ahead_of_it(book):
     basket = Basket()
     agent = PydanticAgent(agent_with(Tool(add, metadata={"agentbook": {"read_only": True}})), deps=basket, stream=False)
     book.start(agent, "tea", cell="order").wait()
+    with pytest.raises(AnswerInDoubt, match="`add` cannot run again"):
+        book.start(agent, "tea", cell="order")
+    book.start(agent, "tea", cell="order", keep=True)
     again = book.start(agent, "tea", cell="order")
     assert (again.wait(), again.id, basket.items) == ("tea", "order", ["tea"])
