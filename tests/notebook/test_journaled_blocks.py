@@ -126,7 +126,7 @@ def test_without_the_extension_the_card_is_static(kernel, run):
 
 
 @pytest.mark.rule("a-finished-block-reads-again")
-def test_a_finished_block_reads_again_unless_a_program_executes_the_notebook(kernel, run):
+def test_a_finished_block_reads_again_even_if_a_program_executes_the_notebook(kernel, run):
     kernel.execute(
         "def price(): return prices[0]\ndef search(): return prices[0]\nfrom agentbook import journaled_tools\n"
         "price, search = journaled_tools([price, search], read_only=['price', 'search'], cache=['search'])"
@@ -137,5 +137,5 @@ def test_a_finished_block_reads_again_unless_a_program_executes_the_notebook(ker
         return kernel.begin(code, allow_stdin=allow_stdin).wait().text
 
     assert output("a", allow_stdin=True).startswith("AA\n")
-    assert output("b", allow_stdin=False).startswith("AA\n")
-    assert re.match(r"BA\n.*not read again: search", output("b", allow_stdin=True))
+    assert output("b", allow_stdin=False).startswith("BA\n")
+    assert re.match(r"CA\n.*not read again: search", output("c", allow_stdin=True))

@@ -169,7 +169,7 @@ def test_the_next_cell_recovers_a_try_that_has_crashed_before_its_edited_message
 
 def test_run_all_puts_a_skipped_cells_message_in_its_place(kernel, cell):
     cells = ["%%turn talker --wait -o run\none", "%followup --wait two", "%followup --wait three"]
-    for first, numbers in (("one", (0, 1, 2)), ("ONE", (0, 2)), ("ONE", (0, 1, 2))):
+    for first, numbers in (("one", (0,)), ("ONE", (0, 2)), ("ONE", (0, 1, 2))):
         for number in numbers:
             cell(number, cells[number].replace("one", first))
     assert heard(kernel) == "ONE+two+three"

@@ -9,7 +9,9 @@ from dataclasses import dataclass, replace
 from textwrap import indent
 from typing import Literal
 
-Expectation = Literal["fresh", "kept", "cached", "unread", "told", "same", "old reads", "varies", "asks", "answered"]
+Expectation = Literal[
+    "fresh", "kept", "cached", "unread", "told", "same", "in doubt", "old reads", "varies", "asks", "answered"
+]
 """What the cell does when it is executed again. It never repeats an effect.
 
 ``fresh``: it gives the answer of a new run.
@@ -17,6 +19,7 @@ Expectation = Literal["fresh", "kept", "cached", "unread", "told", "same", "old 
 ``kept``: the same, once it has asked and the user has kept the answer.
 ``told``: the tool is not declared read-only. Unless the answer is fresh, the cell says so.
 ``same``: it gives the recorded answer, and pays nothing.
+``in doubt``: the same, once it has asked and the user has kept the answer.
 ``old reads``: it gives a new answer with the recorded results of a cached read, which an effect has changed since.
 ``varies``: a read or request differs each time. The cell pays, and says what to look for.
 ``asks``: the model wants a new effect, which waits for an approval.
@@ -435,7 +438,7 @@ NO_EDITS = group(
         look("return client.open(URL + '/price').read().decode()"),
         AGENT,
     ),
-    then("service is down", [look("return get('/fragile')"), AGENT], expects="same"),
+    then("service is down", [look("return get('/fragile')"), AGENT], expects="in doubt"),
     unedited(
         "date in the prompt", "from datetime import date", LOOK_TEN, agent("instructions=f'It is {date(2030, 1, 2)}.'")
     ),
@@ -486,7 +489,8 @@ def refunds() -> list[Row]:
         for lookups, message in (("before and after", "Refund the lamp, and check."), ("before", "Refund the lamp.")):
             name = f"{shop} shop, lookup {lookups}"
             before = (*cells, REFUNDING)
-            rows.append(unedited(f"{name}, restart", *before, restart=True, message=message))
+            expects = "in doubt" if (shop, lookups) == ("persistent", "before") else "same"
+            rows.append(unedited(f"{name}, restart", *before, expects=expects, restart=True, message=message))
             cached = tuple(cell.replace("read_only=True", CACHED) for cell in before)
             edited = (*cached[:-1], REFUNDING.replace(*KINDER))
             rows.append(Row(f"{name}, prompt edited", cached, edited, "old reads", restart=True, message=message))

@@ -176,7 +176,7 @@ class Notebook:
         if row.restart:
             self._reset(row)
         self._run_all(row.after)
-        second = self._kept_turn(row) if row.expects == "kept" else self._turn(row)
+        second = self._kept_turn(row) if row.expects in ("kept", "in doubt") else self._turn(row)
 
         assert second.effects == 0, "an effect was repeated, or made without an approval"
         if row.expects == "asks":
@@ -198,7 +198,7 @@ class Notebook:
         """Check the execution after the edit, and update its answer if the row needs that. Return the last one."""
         if row.expects == "answered":
             assert second.run == first.run
-        elif row.expects == "same":
+        elif row.expects in ("same", "in doubt"):
             assert (second.answer, second.paid) == (first.answer, 0)
         elif row.expects == "old reads":
             assert second.answer != first.answer, "the answer is stale"
