@@ -19,7 +19,6 @@ from agentbook.book.reading.live_display import LiveDisplay, live_widget
 from agentbook.book.reading.outcome import RunInfo, info_now, summary, values_of
 from agentbook.book.reading.progress import reading_progress, reporting
 from agentbook.book.run import timelines_of
-from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.runs.filters import RunFilter
 from agentbook.durable.runs.pending_items import Waiting
 from agentbook.durable.runs.run_index import Report, RunIndex, no_report
@@ -41,6 +40,8 @@ if TYPE_CHECKING:
 _LINES = 25
 
 DEFAULT_LIMIT = 50
+"""The number of runs in a table, unless the user passes a limit."""
+
 _RUNS_AT_ONCE = 100
 
 _RUN_COLUMNS = ("id", "agent", "status", "input", "answer", "turns", "tokens", "cost", "seconds", "created", "cause")
@@ -62,34 +63,37 @@ class RunList(list[RunInfo]):
     _repr_pretty_ = _print_plain
 
     def __init__(
-        self, runs: Iterable[RunInfo] = (), book: Book | None = None, truncated: bool = False, filtered: bool = False
+        self,
+        runs: Iterable[RunInfo] = (),
+        book: Book | None = None,
+        truncated: bool = False,
+        filtered: bool = False,
+        limit: int | None = None,
     ) -> None:
         super().__init__(runs)
         self.truncated = truncated
         self._filtered = filtered
+        self._shown = limit or DEFAULT_LIMIT
         self._figures: dict[str, RunFigures] = {}  # IPython renders a list twice, as HTML and as text
         self._book = book
 
     def __reduce__(self) -> tuple[object, ...]:
-        return RunList, (list(self), None, self.truncated, self._filtered)  # a book cannot be copied
+        return RunList, (list(self), None, self.truncated, self._filtered, self._shown)  # a book cannot be copied
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
         lines = tuple(map(_line, self))
         counts = dict(Counter(line.counted_as for line in lines))
         empty = views.dashboard.NO_MATCH if self._filtered else views.dashboard.NO_RUNS
         query = views.dashboard.RunQuery(empty=empty)
-        table = views.dashboard.Dashboard(lines, counts=counts, query=query, note=self._truncation())
+        table = views.dashboard.Dashboard(lines[: self._shown], counts=counts, query=query, note=self._omitted())
         return _with_figures(table, self._book, self._figures)
 
-    def _truncation(self) -> str:
-        if not self.truncated:
-            return ""
-        return f"This list has only the newest {plural(len(self), 'run')}. For all, pass limit=None to book.runs()."
-
-    def _warn_if_truncated(self) -> None:
-        """Warn about the default limit, which the user may not know of."""
-        if self.truncated and len(self) == DEFAULT_LIMIT:
-            warn(self._truncation())
+    def _omitted(self) -> str:
+        if self.truncated:
+            return f"This list has only the newest {plural(len(self), 'run')}. For all, leave out the limit."
+        if len(self) > self._shown:
+            return f"The table shows the newest {self._shown:,} of {len(self):,} runs. To see more, pass a limit."
+        return ""
 
     def to_frame(self) -> pd.DataFrame:
         """Return a DataFrame with one row for each run, indexed by `id`.
@@ -99,19 +103,16 @@ class RunList(list[RunInfo]):
         model reported them. A workflow has no turns. `seconds` is the time from the start to the end of a run,
         including waits.
 
-        If the default limit of `Book.runs` has left runs out, this issues an `AgentbookWarning`.
-
         Raises:
             MissingExtra: pandas is not installed.
             UsageError: The book is closed.
 
         Example:
-            >>> tokens_by_agent = book.runs(limit=None).to_frame().groupby("agent")["tokens"].sum()
+            >>> tokens_by_agent = book.runs().to_frame().groupby("agent")["tokens"].sum()
         """
         require_pandas("runs.to_frame()")
         import pandas as pd
 
-        self._warn_if_truncated()
         book = self._open_book()
         runs = [info.id for info in self]
         figures = read_figures(book, runs)
@@ -135,7 +136,6 @@ class RunList(list[RunInfo]):
         Example:
             >>> paths = book.runs(since="7d", limit=200).graph()
         """
-        self._warn_if_truncated()
         with reading_progress() as report:
             runs = reporting(report, "Reading calls", [info.id for info in self])
             return views.run_graph.of_batch(timelines_of(self._open_book(), runs), direction)

@@ -14,7 +14,7 @@ from support.tiers import times
 from typer.testing import CliRunner
 
 import agentbook
-from agentbook import AgentbookWarning, OutcomeUnknown, workflow
+from agentbook import OutcomeUnknown, workflow
 from agentbook.base.errors import ResumeHalt, UsageError
 from agentbook.book.monitoring.diagnosis import count_runs
 from agentbook.book.monitoring.metrics import MetricsReader
@@ -72,9 +72,9 @@ def test_listings_read_few_snapshots_of_a_big_book(unaudited):
             assert sum(subject.startswith(connection.names.run("")) for subject in subjects) < 6 * SEGMENT_SIZE
             return result
 
-        assert len(cheaply(book.runs)) == 50
+        assert len(cheaply(book.runs, limit=50)) == 50
         assert ids(cheaply(book.runs, agent=asks)) == ["oldest"]
-        assert len(cheaply(book.runs, until=timedelta(seconds=size / 2))) == 50
+        assert len(cheaply(book.runs, until=timedelta(seconds=size / 2), limit=50)) == 50
         assert cheaply(book.runs, "failed") == []
         assert ids(cheaply(book.runs, label="customer=of-original-7")) == ["original-7"]
         assert cheaply(book.runs, label="customer=nobody") == cheaply(book.runs, label="region") == []
@@ -221,17 +221,22 @@ def test_a_list_reads_its_tokens_once(unaudited):
         assert subjects == []
 
 
-def test_a_truncated_list_says_so(unaudited):
+def test_a_list_has_all_runs_and_its_table_says_what_it_omits(unaudited):
     book = unaudited
     fill(book, 51)
     runs = book.runs()
+    assert (len(runs), len(runs.to_frame()), runs.truncated) == (51, 51, False)
     for text in runs._repr_mimebundle_().values():
-        assert "only the newest 50 runs" in text
-    with pytest.warns(AgentbookWarning, match="limit=None"):
-        runs.to_frame()
-    assert len(book.runs(limit=2).to_frame()) == 2
+        assert "shows the newest 50 of 51 runs" in text
+        assert runs[-2].id in text
+
+
+def test_a_truncated_list_says_so(unaudited):
+    book = unaudited
+    fill(book, 51)
+    for text in book.runs(limit=2)._repr_mimebundle_().values():
+        assert "only the newest 2 runs" in text
     assert not book.runs(limit=51).truncated
-    assert len(book.runs(limit=None)) == 51
     assert "--all" in cli(book).stderr
     assert len(json.loads(cli(book, "--all").stdout)) == 51
 
