@@ -9,6 +9,7 @@ and it is restored as an `agentbook.Image`. With out-of-band buffers, which hold
 from __future__ import annotations
 
 import re
+import struct
 import sys
 from base64 import b64decode
 from collections.abc import Callable, Iterable, Iterator
@@ -36,6 +37,7 @@ _ARROW_CLASSES = {"pyarrow": ("Table", "RecordBatch", "ChunkedArray", "Array"), 
 _BASE64_IMAGE = re.compile("iVBORw|/9j/|R0lGOD|UklGR.{7}RUJQ")  # how PNG, JPEG, GIF and WebP start
 _BASE64_START = re.compile("[A-Za-z0-9+/]{16}")
 _PNG_MODES = ("1", "L", "LA", "P", "RGB", "RGBA", "I;16")
+_ORIENTATION = 0x0112
 
 
 class StoredTable(NamedTuple):
@@ -120,7 +122,7 @@ def to_stored(value: Any) -> Fields | None:
     if isinstance(value, loaded_class("PIL.Image", "Image")):
         if getattr(value, "n_frames", 1) > 1:
             raise Unstorable("an image with several frames is not serializable; pass a list of its frames")
-        url = image_url(value, "png" if value.mode in _PNG_MODES else "tiff")
+        url = _image_url(value, "png" if value.mode in _PNG_MODES else "tiff")
         _opened_image(url)  # Pillow writes images that it refuses to open, because of their size
         return {TAG: "PIL.Image", "fields": {"url": url}}
     figure = value.figure.figure if isinstance(value, loaded_class("matplotlib.axes", "Axes")) else value
@@ -133,13 +135,36 @@ def to_stored(value: Any) -> Fields | None:
     return None
 
 
-def image_url(image: Any, kind: str = "png") -> str:
-    """Return a Pillow image as a data URL. For PNG, a mode that the format lacks is converted to RGB."""
-    if kind == "png" and image.mode not in _PNG_MODES:
+def upright_url(image: Any) -> str:
+    """Return a Pillow image as the data URL of a PNG, for a model. Providers ignore the orientation in a file."""
+    if _orientation_of(image):
+        image = import_module("PIL.ImageOps").exif_transpose(image)
+    if image.mode not in _PNG_MODES:
         image = image.convert("RGB")
+    return _image_url(image, "png")
+
+
+def _image_url(image: Any, kind: str) -> str:
+    """Store the pixels and the orientation. Other metadata would change the digests that identify stored rows."""
+    options: dict[str, object] = {"compression": "raw"}  # a TIFF image would otherwise keep that of its file
+    orientation = _orientation_of(image)
+    if orientation:
+        exif = import_module("PIL.Image").Exif()
+        exif[_ORIENTATION] = orientation
+        options["exif"] = exif
     file = BytesIO()
-    image.save(file, kind, compression="raw")  # a TIFF image would otherwise keep the compression of its file
+    image.save(file, kind, **options)
     return _url(kind, file)
+
+
+def _orientation_of(image: Any) -> int | None:
+    """Return the EXIF orientation of an image whose pixels are not upright."""
+    image.load()  # this turns a TIFF image upright
+    try:
+        orientation = image.getexif().get(_ORIENTATION)
+    except (SyntaxError, ValueError, struct.error):  # damaged metadata must not cost the picture
+        return None
+    return orientation if orientation in range(2, 9) else None
 
 
 def _url(kind: str, file: BytesIO) -> str:

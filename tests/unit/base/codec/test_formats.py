@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from datetime import date
+from io import BytesIO
 
 import pandas as pd
 import PIL.Image
@@ -10,6 +11,7 @@ import polars as pl
 import pyarrow as pa
 import pytest
 from matplotlib.figure import Figure
+from PIL import ExifTags, ImageOps
 
 from agentbook import Image, ValueNotJournalable
 from agentbook.base.codec import decode, encode
@@ -53,6 +55,27 @@ def test_image_keeps_its_pixels(mode):
     restored = decode(encode(image), PIL.Image.Image)
     assert (restored.mode, restored.tobytes()) == (mode, image.tobytes())
     assert readable(restored).url.startswith("data:image/png")
+
+
+@pytest.mark.parametrize("mode", ["RGB", "CMYK"])
+def test_a_photo_keeps_its_orientation_and_a_model_sees_it_upright(mode):
+    exif = PIL.Image.Exif()
+    exif[ExifTags.Base.Orientation] = 6
+    exif[ExifTags.Base.Artist] = "Ada"
+    PIL.Image.linear_gradient("L").resize((8, 4)).convert(mode).save(file := BytesIO(), "jpeg", exif=exif)
+    photo = PIL.Image.open(file)
+    upright = ImageOps.exif_transpose(photo)
+    restored = decode(encode(photo))
+    assert ImageOps.exif_transpose(restored).tobytes() == upright.tobytes()
+    assert ExifTags.Base.Artist not in restored.getexif()
+    assert readable(restored) == readable(upright)
+
+
+def test_an_upright_photo_is_stored_as_its_pixels_so_that_a_batch_keeps_its_row():
+    exif = PIL.Image.Exif()
+    exif[ExifTags.Base.Orientation] = 1
+    PIL.Image.new("L", (2, 2)).save(file := BytesIO(), "jpeg", exif=exif)
+    assert encode(PIL.Image.open(file)) == encode(PIL.Image.new("L", (2, 2)))
 
 
 def test_figure_and_axes_are_restored_as_an_image():
