@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import json
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import make_dataclass
 from typing import Any
 
 from pydantic import JsonValue, TypeAdapter, ValidationError
 
+from agentbook.base import codec
 from agentbook.base.annotations import signature_of
-from agentbook.base.errors import InvalidInput
+from agentbook.base.errors import InvalidInput, ValueNotJournalable
 
 Arguments = tuple[tuple[object, ...], Mapping[str, object]]
 
 _JSON_TYPES = (str, int, float, bool, list, dict)
+
+_DEFAULT_DIGEST = "x-default-digest"
+"""Stands for a default in a schema that no model has seen. The default itself may be a credential."""
 
 
 def schema_of(function: Callable[..., object], arguments: Arguments = ((), {})) -> JsonValue:
@@ -24,7 +28,47 @@ def schema_of(function: Callable[..., object], arguments: Arguments = ((), {})) 
     types = _types(function, arguments)
     if not types:
         return None
-    return TypeAdapter(make_dataclass("Arguments", types.items())).json_schema()
+    schema = TypeAdapter(make_dataclass("Arguments", types.items())).json_schema()
+    for name, parameter in signature_of(function).parameters.items():
+        if name in types and parameter.default is not parameter.empty:
+            with suppress(ValueNotJournalable):
+                digest = codec.digest(codec.encode(parameter.default, stable=True))
+                schema["properties"][name][_DEFAULT_DIGEST] = digest[:8]
+    return schema
+
+
+def changed_defaults(asked: JsonValue, now: JsonValue, arguments: JsonValue) -> list[str]:
+    """Return the arguments that a call omits, and whose defaults differ between two JSON Schemas of its tool."""
+    before = dict(_defaults_used(asked, asked, arguments, ""))
+    after = dict(_defaults_used(now, now, arguments, ""))
+    return [path for path, default in before.items() if not codec.equal(default, after.get(path, default))]
+
+
+def _defaults_used(root: JsonValue, schema: JsonValue, value: JsonValue, path: str) -> Iterator[tuple[str, JsonValue]]:
+    """Yield the path and the default of each field that a value omits, at any depth."""
+    own = _object(schema)
+    if "$ref" in own:
+        own = _object(_object(_object(root).get("$defs")).get(str(own["$ref"]).rpartition("/")[2]))
+    options = own.get("anyOf") or own.get("oneOf")
+    if isinstance(options, list):
+        for option in options:
+            yield from _defaults_used(root, option, value, path)
+    if isinstance(value, list) and "items" in own:
+        for index, item in enumerate(value):
+            yield from _defaults_used(root, own["items"], item, f"{path}[{index}]")
+    if not isinstance(value, dict):
+        return
+    for name, field in _object(own.get("properties")).items():
+        inner = f"{path}.{name}".removeprefix(".")
+        declared = _object(field)
+        if name in value:
+            yield from _defaults_used(root, field, value[name], inner)
+        elif "default" in declared or _DEFAULT_DIGEST in declared:
+            yield inner, declared.get("default", declared.get(_DEFAULT_DIGEST))
+
+
+def _object(value: JsonValue) -> dict[str, JsonValue]:
+    return value if isinstance(value, dict) else {}
 
 
 def with_changes(function: Callable[..., object], arguments: Arguments, changes: Mapping[str, JsonValue]) -> Arguments:
