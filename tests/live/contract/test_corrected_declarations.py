@@ -196,3 +196,34 @@ async def test_a_cell_does_not_start_a_corrected_tool_again(new_book):
     with pytest.raises(ResumeHalt, match="while it was declared safe"):
         await cell(new_book(), "unsafe")
     assert carrier.parcels == [7]
+
+
+@pytest.mark.rule("changed-code-halts")
+def test_a_step_that_is_renamed_and_declared_safe_does_not_run_again(new_book):
+    done = []
+
+    def ship(order):
+        done.append("ship")
+
+    def log(order):
+        done.append("log")
+
+    async def old(run):
+        await run.step("ship", ship, 7)
+        await run.ask("arrived", "Has it arrived?", bool)
+
+    async def new(run):
+        await run.step("log", log, 7, replay="safe")
+        await run.step("send", ship, 7, replay="safe")
+        await run.ask("arrived", "Has it arrived?", bool)
+
+    book = new_book()
+    book.start(in_workflow(old), "Ship.", run_id="r").pending(DEADLINE)
+    book.close()
+    run = new_book().start(in_workflow(new), "Ship.", run_id="r")
+    run.answer("arrived", True)
+    with pytest.raises(RunHalted, match="'ship' is recorded, and this code asks for 'send'"):
+        run.wait()
+    assert done == ["ship", "log"]
+    run.override("renamed", "ship", "send")
+    assert (run.wait(), done) == ("Done.", ["ship", "log"])
