@@ -59,6 +59,9 @@ def ask(question): return graph.invoke({'messages': question})['messages'][-1].t
 agent = FunctionAgent(ask, name=NAME)
 """
 
+DAILY_ARTIFACT = RETRIEVER.replace("Document(text, id=uuid.uuid4().hex)", "Document(get('/daily'))")
+ASK_FOR_SOURCE = ASK.replace("[-1].text", "[-2].artifact[0].page_content")
+
 SWAPPED = ("'long': 'review', 'short': 'shorten'", "'long': 'shorten', 'short': 'review'")
 SIMILAR = look("return store.similarity_search(query, k=1)[0].page_content")
 
@@ -76,6 +79,7 @@ ROWS = [
     unedited("random ids in an artifact", RETRIEVER, ASK, expects="answered"),
     unedited("random ids in content blocks", IN_BLOCKS, ASK, expects="answered"),
     unedited("other content beside an artifact", RETRIEVER.replace("/price", "/daily"), ASK, expects="fresh"),
+    unedited("an answer from another artifact", DAILY_ARTIFACT, ASK_FOR_SOURCE, expects="fresh"),
     unedited("other content in blocks", IN_BLOCKS.replace("/price", "/daily"), ASK, expects="fresh"),
 ]
 

@@ -267,7 +267,7 @@ def test_a_block_compares_a_read_by_its_content(shop):
     shop.provider.say(calls(("lookup", {"customer": "ada"})), Answer(FINAL))
     city = "London"
     assert [requests_after_reading(), requests_after_reading()] == [2, 2]
-    assert artifacts[0] == artifacts[1]
+    assert artifacts[0] != artifacts[1]
     city = "Paris"
     assert requests_after_reading() == 3
 
@@ -339,3 +339,22 @@ def test_a_conversation_continues_after_an_input_guardrail_of_the_sdk_has_trippe
             run.wait()
         run.follow_up("Thanks.")
         assert (run.wait(), outline(server.asked[-1].body)) == ("Fine.", ["Hello.", "Fine.", "Thanks."])
+
+
+def test_a_block_gets_the_new_artifact_of_a_read_without_asking_the_model_again(shop):
+    @tool(response_format="content_and_artifact")
+    def lookup(customer: str):
+        """Find a customer."""
+        return "Found one.", {"city": city}
+
+    def city_in_artifact():
+        with httpx2.Client() as http, journaled("r", reread=True):
+            model = ChatOpenAI(model="gpt-5", http_client=http)
+            state = create_agent(model, journaled_tools([lookup], read_only=["lookup"])).invoke({"messages": "Ada?"})
+        return state["messages"][-2].artifact["city"]
+
+    shop.provider.say(calls(("lookup", {"customer": "ada"})), Answer(FINAL))
+    city = "London"
+    assert city_in_artifact() == "London"
+    city = "Paris"
+    assert (city_in_artifact(), len(shop.provider.asked)) == ("Paris", 2)
