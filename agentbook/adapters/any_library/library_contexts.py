@@ -11,13 +11,13 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import sys
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from importlib import import_module
 from typing import Any
 
 from agentbook import Tool
-from agentbook.adapters.api import ContextStore
+from agentbook.adapters.api import ContextStore, with_note
 
 _CONTEXT_PACKAGES = ("agents", "google.adk", "langchain", "langchain_core", "langgraph", "workflows")
 """The last is LlamaIndex's."""
@@ -32,6 +32,9 @@ _NAMED_TOOLS = (
 )
 
 _ADK_SUSPENSIONS = ("requested_tool_confirmations", "requested_auth_configs")
+
+_GRAPH_RESULTS = frozenset({"langchain_core.ToolMessage", "langgraph.Command"})
+_SDK_RESULTS = frozenset({"agents.ToolOutputText", "agents.ToolOutputImage", "agents.ToolOutputFileContent"})
 
 
 def classes_of(value: object) -> list[str]:
@@ -201,16 +204,44 @@ def for_present_call(output: Any, arguments: Mapping[str, Any]) -> object:
     """Give the `ToolMessage` in a recorded result the id of the present call. After an edit, a call has a new id."""
     ids = [argument.tool_call_id for argument in arguments.values() if "langgraph.ToolRuntime" in classes_of(argument)]
     id_ = arguments.get("tool_call_id") or next(iter(ids), None)
-    return _with_id(output, id_) if isinstance(id_, str) else output
+    if not isinstance(id_, str):
+        return output
+    return _with_message(output, lambda _: {"tool_call_id": id_})
 
 
-def _with_id(output: Any, id_: str) -> object:
+def noted_output(output: Any, note: str) -> object:
+    """Return a tool's result with a note for the model. A result that its library interprets keeps its form."""
+    if "llama_index.ToolOutput" in classes_of(output):
+        block = import_module("llama_index.core.llms").TextBlock(text=note)
+        return output.model_copy(update={"blocks": [block, *output.blocks]})
+    if type(output) is tuple and len(output) == 2:  # LangChain's content and artifact
+        return noted_output(output[0], note), output[1]
+    parts = output if isinstance(output, list) and output else [output]
+    if all(_GRAPH_RESULTS.intersection(classes_of(part)) for part in parts):
+        noted = [_with_message(part, lambda old: {"content": _noted_content(old.content, note)}) for part in parts]
+        return noted if parts is output else noted[0]
+    if all(_SDK_RESULTS.intersection(classes_of(part)) for part in parts):
+        return [import_module("agents").ToolOutputText(text=note), *parts]
+    if parts is output and all(isinstance(part, dict) and "type" in part for part in parts):
+        return _noted_content(parts, note)
+    return with_note(output, note) or {"reviewer_note": note, "result": output}
+
+
+def _noted_content(content: str | list[Any], note: str) -> object:
+    """Put a note before a text, or before the content blocks of LangChain or Anthropic."""
+    if isinstance(content, str):
+        return with_note(content, note)
+    return [{"type": "text", "text": note}, *content]
+
+
+def _with_message(output: Any, changes: Callable[[Any], dict[str, object]]) -> object:
+    """Return a `ToolMessage` with changed fields, also within a `Command`. Return any other output as it is."""
     classes = classes_of(output)
     if "langchain_core.ToolMessage" in classes:
-        return output.model_copy(update={"tool_call_id": id_})
+        return output.model_copy(update=changes(output))
     if "langgraph.Command" in classes and isinstance(output.update, dict):
         messages = output.update.get("messages")
         if isinstance(messages, list) and messages:
-            messages = [*messages[:-1], _with_id(messages[-1], id_)]
+            messages = [*messages[:-1], _with_message(messages[-1], changes)]
             return dataclasses.replace(output, update=output.update | {"messages": messages})
     return output

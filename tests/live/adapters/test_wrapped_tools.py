@@ -4,7 +4,7 @@ import functools
 import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, nullcontext
+from contextlib import closing
 
 import openai
 import pytest
@@ -157,11 +157,12 @@ def test_a_batch_warns_of_a_bypass_with_arguments_that_a_library_would_convert(b
         ("Done.", f"{NOTE}\nDone."),
         ({"ok": 1}, {"reviewer_note": NOTE, "ok": 1}),
         ('{"ok": 1}', json.dumps({"reviewer_note": NOTE, "ok": 1})),
-        (7, 7),
+        (7, {"reviewer_note": NOTE, "result": 7}),
+        (None, {"reviewer_note": NOTE, "result": None}),
     ],
-    ids=["text", "dict", "json", "number"],
+    ids=["text", "dict", "json", "number", "nothing"],
 )
-def test_an_edited_calls_result_keeps_its_type_and_tells_the_model(book, server, returned, received):
+def test_an_edited_calls_result_tells_the_model(book, server, returned, received):
     def pay(cents: int):
         return returned
 
@@ -173,8 +174,7 @@ def test_an_edited_calls_result_keeps_its_type_and_tells_the_model(book, server,
             ask(server, {"name": "pay"})
             return pay(9)
 
-    warning = pytest.warns(AgentbookWarning, match="not told") if received == returned else nullcontext()
-    with warning, ThreadPoolExecutor() as pool:
+    with ThreadPoolExecutor() as pool:
         first = pool.submit(cell)
         wait_until(book.pending)
         book.get("r").approve(book.pending()[0].subject, arguments={"cents": 5})

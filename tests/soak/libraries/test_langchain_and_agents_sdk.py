@@ -26,7 +26,7 @@ from langgraph.func import task
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, interrupt
 from pydantic import BaseModel
-from support.deadlines import NEVER
+from support.deadlines import DEADLINE, NEVER
 from support.library_loops import LOOPS, Setup, graph_of
 from support.library_shop import FINAL, MAIL, ONCE, REFUND, Crash, Shop, calls
 from support.providers.script import Answer
@@ -358,3 +358,22 @@ def test_a_block_gets_the_new_artifact_of_a_read_without_asking_the_model_again(
     assert city_in_artifact() == "London"
     city = "Paris"
     assert (city_in_artifact(), len(shop.provider.asked)) == ("Paris", 2)
+
+
+def test_the_model_is_told_of_an_edit_beside_an_artifact(shop, book):
+    def refund(order: int):
+        """Pay an order back."""
+        return "Paid.", order
+
+    tools = [*map(tool(response_format="content_and_artifact"), journaled_tools([refund], approve=["refund"]))]
+
+    def clerk(question):
+        with httpx2.Client() as http:
+            model = ChatOpenAI(model="gpt-5", http_client=http)
+            state = create_agent(model, tools).invoke({"messages": question})
+        return state["messages"][-2].artifact
+
+    shop.provider.say(calls(REFUND), Answer(FINAL))
+    run = book.start(FunctionAgent(clerk), "Refund me.")
+    run.approve(run.pending(DEADLINE)[0].subject, arguments={"order": 9})
+    assert (run.wait(), "A reviewer changed" in shop.told()) == (9, True)
