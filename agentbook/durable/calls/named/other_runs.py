@@ -6,11 +6,13 @@ That run may pay, and the calling run's journal does not see its calls. So the w
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from contextvars import Context
 from functools import partial
 
+from agentbook.base import codec
 from agentbook.base.errors import (
     AgentbookError,
     ResumeHalt,
@@ -19,7 +21,7 @@ from agentbook.base.errors import (
     ToolError,
     UsageError,
 )
-from agentbook.base.ids import OTHER_RUN
+from agentbook.base.ids import OTHER_RUN, new_run_id
 from agentbook.durable.calls import gate, mismatches
 from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.named.step_functions import LONGEST_NAME, StepCall, step_call
@@ -38,6 +40,7 @@ from agentbook.durable.calls.replay.code_tasks import (
 )
 from agentbook.durable.calls.replay.replay_check import ReplayCheck
 from agentbook.durable.calls.rereads import Checking
+from agentbook.durable.calls.scopes import CallScope
 from agentbook.durable.calls.step_roles import WithRole
 from agentbook.durable.journal.error_outcomes import classify
 from agentbook.durable.journal.records import Observed, Role
@@ -45,6 +48,8 @@ from agentbook.durable.journal.records import Observed, Role
 Work = Callable[[], Coroutine[object, object, None]]
 
 Wait = Callable[[], Awaitable[object]]
+
+_counting = threading.Lock()
 
 NOT_RECORDED = object()
 """The result of a wait whose step has not kept the value, which is then read from the other run."""
@@ -81,6 +86,22 @@ def check_generated_id() -> None:
                 f"A thread of run {run.id} cannot start a run without an id, because every replay would start another "
                 "one. Pass run_id=, or start the run inside a step."
             )
+
+
+def message_id(other: str, mode: str, content: object) -> str:
+    """Return the id of a message to the run `other`. A workflow or a handler gets the same one in each replay.
+
+    A message from a step or a tool is always new: a replay skips the recorded calls, so it could not count theirs.
+    """
+    task = active_task.get()
+    if task is None or StepScope.enclosing() or CallScope.enclosing():
+        return new_run_id()
+    execution = execution_of(task)
+    place = runtime_of(execution).journal.writer.place
+    message = codec.digest([other, mode, codec.encode(content, "content")])
+    with _counting:  # the code sends its messages from threads
+        number = execution.count(("message", message))
+    return codec.digest([place.run, place.step, place.iteration, message, number])[:32]
 
 
 @contextmanager
