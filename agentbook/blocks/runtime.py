@@ -11,6 +11,7 @@ from agentbook.base.errors import HaltSignal, LimitReached, Paused, ResumeHalt, 
 from agentbook.base.ids import KeyPrefix, outside_key, subject_of
 from agentbook.blocks.catch_up import UnmatchedInBlock
 from agentbook.blocks.own_steps import Block, OwnSteps, SeenStep
+from agentbook.durable.calls import mismatches
 from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.holds import Hold
 from agentbook.durable.calls.named.agent_calls import halt_in
@@ -249,19 +250,20 @@ class BlockRuntime(WorkflowRuntime):
 
     @override
     def _check_for_edits(self, call: StepCall, step: NamedStep, name: str, *, may_rerun: bool) -> StepCall:
-        """Let a safe step run again if its function was edited. Warn if a value of other code must stay."""
+        """Let a safe step run again if its function was edited. Ask first if a later call may depend on its value."""
         is_open = not self.checks.ended and self.services.undoing is None
         value = None
         if is_open and may_rerun:
             value = _replaceable_value(call, step)
-        why = ""
-        if value is not None:
-            later = _call_after(value, call, self.facts)
-            if later is None:
-                return call.with_metadata(replaces=value.seq)
-            why = f"It does not run again, because {later} followed it. "
-        self._changes.check_step(name, call.made_by, step.value, why)
-        return call
+        if value is None:
+            return super()._check_for_edits(call, step, name, may_rerun=may_rerun)
+        later = _call_after(value, call, self.facts)
+        answer = _answer_about_edit(call, value, self.facts)
+        if later is None or answer == "added":
+            return call.with_metadata(replaces=value.seq)
+        if answer == "renamed":
+            return call
+        return call._replace(refusal=mismatches.mismatch_of_edit(self.id, call.name, call.asked, later))
 
     def new_try(self, code: Block | None = None) -> CodeExecution:
         """Start a new execution for a block, under the same claim. Failed steps are tried again.
@@ -345,6 +347,19 @@ def _call_after(value: StepValue, call: StepCall, facts: Facts) -> str | None:
     if isinstance(last, Question):
         return f"the question {last.id!r}"
     return f"the unsafe step {last.name!r}"
+
+
+def _answer_about_edit(call: StepCall, value: StepValue, facts: Facts) -> str | None:
+    """Return the user's override for edited steps of this name: ``added`` replaces a value, ``renamed`` keeps it."""
+    about_step = (each for each in reversed(facts.rulings) if each.name == call.asked and each.seq > value.seq)
+    ruling = next((each for each in about_step if each.ruling in ("added", "renamed")), None)
+    if ruling is None:
+        return None
+    # A value is kept only for the code that has first received it after the override, so another edit asks again.
+    received = facts.matched.get(ruling.was or "")
+    if received and received.seq > ruling.seq and call.made_by and call.made_by.changes(received.made_by):
+        return None
+    return ruling.ruling
 
 
 def _has_only_objects(call: StepCall) -> bool:

@@ -122,15 +122,17 @@ def test_an_edited_step_that_has_read_its_idempotency_key_keeps_its_result(noteb
     assert notebook["value"] == first
 
 
-def test_a_corrected_read_that_an_effect_followed_keeps_its_result_and_warns(notebook):
+def test_a_corrected_read_that_an_effect_followed_halts_until_it_is_declared_added(notebook):
     notebook.execute("def clean(x): return x - 1")
     notebook.block(CLEAN, PAY)
     notebook.execute("def clean(x): return x + 1")
     output = notebook.block(CLEAN, PAY)
-    assert "AgentbookWarning" in output
+    assert "StepMismatch" in output
     assert "'pay'" in output
-    assert "another name" in output
-    assert notebook["value"] == 9
+
+    notebook.operate("override('added', 'clean')")
+    assert notebook.block(CLEAN, PAY) == ""
+    assert notebook["value"] == 11
     assert notebook["effects"] == ["pay"]
 
 

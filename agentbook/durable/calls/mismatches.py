@@ -36,6 +36,17 @@ def mismatch_of_model(run: str, step: NamedStep, model: str) -> StepMismatch:
     return StepMismatch("\n".join(lines), name, step.asked)
 
 
+def mismatch_of_edit(run: str, recorded: str, asked: str, later: str) -> StepMismatch:
+    """Build the error for a block's edited safe step, on whose recorded value the call `later` may depend."""
+    lines = [
+        f"Step {asked!r} has a result of other code, and {later} followed it.",
+        f"To execute the new code: {handle_code(run)}.override('added', {asked!r})",
+        f"To keep the recorded result: {handle_code(run)}.override('renamed', {recorded!r}, {asked!r})",
+        "Then run the cell again. A recorded unsafe step is not repeated, and asks if its arguments have changed.",
+    ]
+    return StepMismatch("\n".join(lines), recorded, asked)
+
+
 def mismatch(
     run: str,
     recorded: str,

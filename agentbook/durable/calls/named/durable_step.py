@@ -149,6 +149,8 @@ class DurableStep(DurableCall[StepOutcome]):
         facts = self._facts
         if call.name not in facts.steps:
             return None
+        if call.refusal is not None:
+            return StepOutcome(refused=call.refusal)
         recorded = self._read_outcome()
         if facts.rulings and not self._services.ended:
             self._limit_overrides(is_replayed=recorded is not None)
@@ -168,7 +170,8 @@ class DurableStep(DurableCall[StepOutcome]):
         call = self.call
         step = self._facts.steps[call.name]
         if step.renamed and step.args is None:
-            self.writer.append_soon(Observed(matched=call.name, args=call.digest))
+            made_by = {"made_by": call.made_by.stored} if call.made_by and step.marker is None else {}
+            self.writer.append_soon(Observed.model_validate({"matched": call.name, "args": call.digest, **made_by}))
         if is_replayed and step.marker and self._facts.is_removed(call.name):
             self.writer.append_soon(Observed(matched=call.name, args=call.digest))
 

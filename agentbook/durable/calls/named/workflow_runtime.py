@@ -256,7 +256,7 @@ class WorkflowRuntime:
         return self.journal.cancelled
 
     def _check_for_edits(self, call: StepCall, step: NamedStep, name: str, *, may_rerun: bool) -> StepCall:
-        self._changes.check_step(name, call.made_by, step.value, "")
+        self._changes.check_step(name, call.made_by, step.value)
         return call
 
     def code(self) -> AbstractContextManager[None]:

@@ -16,6 +16,7 @@ from agentbook import (
     OutcomeUnknown,
     RunCancelledError,
     RunHalted,
+    StepMismatch,
     Task,
     UsageError,
     workflow,
@@ -90,7 +91,7 @@ async def test_an_edit_that_raises_does_not_bring_the_old_value_back(book):
 
 @pytest.mark.rule("recorded-work-is-not-repeated")
 @pytest.mark.parametrize("follower", ["unsafe step", "question"])
-async def test_an_edited_safe_step_keeps_a_value_that_was_acted_on(book, mailer, follower):
+async def test_an_edited_safe_step_whose_value_was_acted_on_asks_once_for_each_edit(book, mailer, follower):
     async def cell(total):
         async with book.run("report") as run:
             value = await run.step("total", total, replay="safe")
@@ -102,9 +103,34 @@ async def test_an_edited_safe_step_keeps_a_value_that_was_acted_on(book, mailer,
             return value
 
     await cell(lambda: 5)
-    with pytest.warns(AgentbookWarning, match=f"the {follower} 'next' followed it.* another name") as caught:
-        assert await cell(lambda: 6) == 5
-    assert 'run.step("total"' in source_of(caught[0])
+    with pytest.raises(StepMismatch, match=f"the {follower} 'next' followed it"):
+        await cell(lambda: 6)
+    book.get("report").override("renamed", "total", "total")
+    assert [await cell(lambda: 6), await cell(lambda: 6)] == [5, 5]
+    with pytest.raises(StepMismatch):
+        await cell(lambda: 7)
+    book.get("report").override("added", "total")
+    assert [await cell(lambda: 7), await cell(lambda: 7)] == [7, 7]
+    assert len(mailer.sent) == (follower == "unsafe step")
+
+
+@pytest.mark.parametrize(
+    ("answer", "expected"), [(("renamed", "total", "total"), [1, 2]), (("added", "total"), [2, 4])]
+)
+async def test_one_answer_holds_for_all_calls_of_an_edited_step(book, mailer, answer, expected):
+    async def cell(total):
+        async with book.run("report") as run:
+            totals = await run.parallel(Task("total", total, 1, replay="safe"))
+            totals.append(await run.step("total", total, 2, replay="safe"))
+            await run.step("next", mailer.send, "ada")
+            return totals
+
+    await cell(lambda cents: cents)
+    with pytest.raises(StepMismatch):
+        await cell(lambda cents: 2 * cents)
+    book.get("report").override(*answer)
+    assert [await cell(lambda cents: 2 * cents) for _ in range(2)] == [expected, expected]
+    assert mailer.sent == ["ada"]
 
 
 async def test_calls_without_an_effect_do_not_keep_an_edited_step_from_running(book, mailer):
