@@ -206,15 +206,6 @@ class _BlockMatcher(StepMatcher):
             fields["beside"] = beside
         return fields
 
-    @override
-    def _check_reuse(self, call: StepCall, name: str, task: CodeTask) -> None:
-        execution = execution_of(task)
-        if name not in execution.matched.finished and _has_only_objects(call):
-            execution.warn(
-                f"Step {self._shown(call)!r} returns its recorded result, but its arguments cannot be compared. "
-                "Pass an id with them."
-            )
-
 
 class BlockRuntime(WorkflowRuntime):
     """The named calls of a series of blocks, which the user edits and executes in any order and any number of times."""
@@ -250,13 +241,26 @@ class BlockRuntime(WorkflowRuntime):
 
     @override
     def _check_for_edits(self, call: StepCall, step: NamedStep, name: str, *, may_rerun: bool) -> StepCall:
-        """Let a safe step run again if its function was edited. Ask first if a later call may depend on its value."""
+        """Let a safe step run again if its value may be outdated. Ask if a later call may depend on an edited one."""
         is_open = not self.checks.ended and self.services.undoing is None
         value = None
         if is_open and may_rerun:
             value = _replaceable_value(call, step)
-        if value is None:
-            return super()._check_for_edits(call, step, name, may_rerun=may_rerun)
+        is_uncomparable = _has_only_objects(call)
+        if value is not None and is_uncomparable and _call_after(value, call, self.facts) is None:
+            return call.with_metadata(replaces=value.seq)
+        if value is not None and call.made_by is not None and call.made_by.changes(value.made_by):
+            return self._with_edit(call, value)
+        execution = execution_behind(call)
+        is_reused = step.final_record is not None and not (step.interruption or call.effect)
+        if is_uncomparable and is_reused and call.name not in execution.matched.finished:
+            execution.warn(
+                f"Step {name!r} returns its recorded result, but its arguments cannot be compared. "
+                "Pass an id with them."
+            )
+        return super()._check_for_edits(call, step, name, may_rerun=may_rerun)
+
+    def _with_edit(self, call: StepCall, value: StepValue) -> StepCall:
         later = _call_after(value, call, self.facts)
         answer = _answer_about_edit(call, value, self.facts)
         if later is None or answer == "added":
@@ -325,9 +329,9 @@ class BlockRuntime(WorkflowRuntime):
 
 
 def _replaceable_value(call: StepCall, step: NamedStep) -> StepValue | None:
-    """Return the value that an earlier block has recorded for a plain safe step, if the function was edited since."""
+    """Return the value that an earlier block has recorded for a plain safe step."""
     value = step.value
-    if value is None or call.made_by is None or not call.made_by.changes(value.made_by):
+    if value is None:
         return None
 
     is_in_saga = step.saga or call.saga

@@ -516,16 +516,25 @@ async def test_indistinguishable_calls_are_rejected(book):
             await run.step("look", id, threading.Lock(), replay="safe")
 
 
-async def test_a_cell_is_warned_if_it_may_have_received_the_result_of_another_object(book):
-    def caption(photo):
-        return lambda run: run.step("caption", lambda photo: photo.shows, photo, replay="safe")
+def caption(photo, **options):
+    return lambda run: run.step("caption", lambda photo: photo.shows, photo, **options)
 
-    await in_block(book, caption(Photo("blur")))
+
+async def test_a_safe_step_whose_arguments_cannot_be_compared_runs_again_in_another_cell(book):
+    await in_block(book, caption(Photo("blur"), replay="safe"))
     async with book.run("cell") as run:
-        with pytest.warns(AgentbookWarning, match="cannot be compared"):
-            await caption(Photo("cat"))(run)
+        assert await caption(Photo("cat"), replay="safe")(run) == "cat"
         with pytest.raises(ConfigError, match="Cannot distinguish"):
-            await caption(Photo("dog"))(run)
+            await caption(Photo("dog"), replay="safe")(run)
+
+
+@pytest.mark.parametrize("replay", ["safe", "unsafe"])
+async def test_a_cell_is_warned_if_an_effect_may_belong_to_another_object(book, replay):
+    async with book.run("cell") as run:
+        await caption(Photo("blur"), replay=replay)(run)
+        await run.step("post", int)
+    with pytest.warns(AgentbookWarning, match="cannot be compared"):
+        assert await in_block(book, caption(Photo("cat"), replay=replay)) == "blur"
 
 
 @pytest.mark.rule("steps-are-identified-by-name-and-arguments")
