@@ -2,9 +2,9 @@
 
 import { make } from "./dom.js";
 
-const KEEP = "Stores your decision, so that the same results do not ask again.";
-const UPDATE = "Answers again with the new results. Effects are not repeated.";
-const ALLOW = "Lets every run of this book send its requests to that host again. Use it for traces and tokens.";
+const KEEP_ANSWER = "Stores your decision, so that the same results do not ask again.";
+const ANSWER_AGAIN = "Answers again with the new results. Effects are not repeated.";
+const ALLOW_HOST = "Lets every run of this book send its requests to that host again. Use it for traces and tokens.";
 
 export class ReviewButtons {
   /** @param {(message: {type: string}) => void} send @param {string} keepLabel */
@@ -14,9 +14,9 @@ export class ReviewButtons {
       const onclick = (event) => event.detail > 1 || send({ type });
       return make("button", { type: "button", title, onclick }, label);
     };
-    this.keep = button(keepLabel, "keep_answer", KEEP);
-    this.update = button("Update", "update", UPDATE);
-    this.allow = button("", "allow_hosts", ALLOW);
+    this.keep = button(keepLabel, "keep_answer", KEEP_ANSWER);
+    this.update = button("Update", "update", ANSWER_AGAIN);
+    this.allow = button("", "allow_hosts", ALLOW_HOST);
     const group = { class: "ab-review", role: "group", "aria-label": "Decision", hidden: true };
     this.root = make("span", group, this.keep, this.update, this.allow);
   }
