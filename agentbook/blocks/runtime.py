@@ -25,6 +25,7 @@ from agentbook.durable.calls.named.step_tasks import InFlightStep, StepOutcome
 from agentbook.durable.calls.named.steps import Steps
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
+from agentbook.durable.calls.provenance import ChangeWarnings
 from agentbook.durable.calls.replay.code_execution import CancelledCall, CodeExecution, execution_behind, execution_of
 from agentbook.durable.calls.replay.code_tasks import CodeTask
 from agentbook.durable.calls.run_services import RunServices
@@ -220,6 +221,7 @@ class BlockRuntime(WorkflowRuntime):
     def __init__(self, journal: TurnJournal, services: RunServices) -> None:
         # A block's loop variables are globals, and the user watches its output.
         super().__init__(journal, replace(services, with_globals=True, shows_output=True))
+        self._changes = ChangeWarnings(with_containers=True)
         self._blocks: list[CodeExecution] = []
         self._seen: dict[str, SeenStep] = {}
         self._owners: dict[str, SeenStep] = {}
@@ -249,7 +251,7 @@ class BlockRuntime(WorkflowRuntime):
         is_uncomparable = _has_only_objects(call)
         if value is not None and is_uncomparable and _call_after(value, call, self.facts) is None:
             return call.with_metadata(replaces=value.seq)
-        if value is not None and call.made_by is not None and call.made_by.changes(value.made_by):
+        if value is not None and call.made_by is not None and call.made_by.changes(value.made_by, with_containers=True):
             return self._with_edit(call, value)
         execution = execution_behind(call)
         is_reused = step.final_record is not None and not (step.interruption or call.effect)
@@ -361,7 +363,7 @@ def _answer_about_edit(call: StepCall, value: StepValue, facts: Facts) -> str | 
         return None
     # A value is kept only for the code that has first received it after the override, so another edit asks again.
     received = facts.matched.get(ruling.was or "")
-    if received and received.seq > ruling.seq and call.made_by and call.made_by.changes(received.made_by):
+    if received and received.seq > ruling.seq and call.made_by and call.made_by.changes(received.made_by, with_containers=True):
         return None
     return ruling.ruling
 

@@ -22,6 +22,8 @@ from agentbook.base.concurrency import discard_error
 from agentbook.base.errors import Paused
 from agentbook.durable.calls.positional.claiming import JournalRequest, Limits
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
+from agentbook.durable.calls.provenance import provenance_of
+from agentbook.durable.calls.watched_data import RunWatch
 from agentbook.durable.journal.fenced_writer import Place
 from agentbook.durable.journal.reader import FoldCache
 from agentbook.durable.journal.redaction import Redactor
@@ -101,8 +103,10 @@ class DryRun:
 
     async def _call_code(self, turn: Turn) -> None:
         handler = self._registration.undo if self.run.rolling_back else self._registration.handler
+        reach = provenance_of(self._registration.task).reach
         try:
-            await handler(turn)
+            with RunWatch(reach.of_others, reach.of_tools):
+                await handler(turn)
         except Exception as error:
             self.error = error
             raise

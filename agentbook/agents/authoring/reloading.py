@@ -22,7 +22,7 @@ from agentbook.agents.authoring.agents import Agent, BaseAgent, SubAgent
 from agentbook.base.codec.class_names import user_modules
 from agentbook.base.optional_libraries import ipython_shell
 from agentbook.durable.calls.code_fingerprints import Declared
-from agentbook.durable.calls.provenance import provenance_of
+from agentbook.durable.calls.provenance import edits_between, provenance_of
 
 Namespace = dict[str, Any]
 
@@ -145,5 +145,5 @@ def outdated_tools(agent: BaseAgent) -> Iterator[str]:
         module = sys.modules.get(getattr(tool.function, "__module__", ""))
         newest = getattr(module, "__dict__", {}).get(getattr(tool.function, "__qualname__", ""), tool)
         is_newer = newest is not tool and type(newest) is type(tool) and newest.name == tool.name
-        if is_newer and provenance_of(newest).stored != provenance_of(tool).stored:
+        if is_newer and edits_between(provenance_of(tool).stored, provenance_of(newest).stored):
             yield tool.name

@@ -497,7 +497,9 @@ def _ownership_update(run: RunSnapshot, started: Started) -> dict[str, object]:
 
 
 def _is_identical(what: Runnable, run: RunSnapshot) -> bool:
-    return what.code == run.digest and what.fingerprint.is_complete and provenance_of(what).stored == run.made_by
+    if what.code != run.digest or not what.fingerprint.is_complete:
+        return False
+    return not provenance_of(what).edits(run.made_by, with_containers=False)
 
 
 def first_snapshot(

@@ -43,6 +43,7 @@ from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.executions import ExecutionScope
 from agentbook.durable.calls.gate import Reread, Use
 from agentbook.durable.calls.holds import Hold
+from agentbook.durable.calls.watched_data import Watch, watch_of_call
 from agentbook.durable.journal import trust
 from agentbook.durable.journal.fenced_writer import Before, Writer
 from agentbook.durable.journal.unknown_outcomes import Start
@@ -100,10 +101,14 @@ class DurableCall[Outcome](ABC):
         if not_started is not None:
             return not_started
 
-        with ExecutionScope(None if self.is_answered else self.recorded_intent()):
+        with ExecutionScope(None if self.is_answered else self.recorded_intent()), self.watch():
             result = await (self.execute() if self.reread is None else self.read_again(self.reread))
         # The caller gets the outcome only once it is stored, so nothing can depend on a value that a replay lacks.
         return await self.record_outcome(result)
+
+    def watch(self) -> Watch:
+        """Return the scope in which the changes of the user's containers are those of this call."""
+        return watch_of_call()
 
     async def record_intent(self) -> Outcome | Hold | None:
         """Take the call's effect key, if it has one, and record that the call starts.

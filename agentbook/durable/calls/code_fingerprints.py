@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import ast
 import functools
 import hashlib
 import inspect
 import linecache
 import re
+import tokenize
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -19,8 +21,10 @@ from agentbook.base import codec
 from agentbook.base.codec.encoding import COLLECTIONS
 from agentbook.base.errors import ValueNotJournalable
 from agentbook.base.lazy_names import variable_of
+from agentbook.base.optional_libraries import as_written
 from agentbook.base.wrappers import try_wrap_foreign
 from agentbook.durable.calls.bytecode import compiled
+from agentbook.durable.calls.data_copies import digest_without_secrets
 
 _CLASS_MODULE = re.compile(rb'("\$type":"\w+","class":")[\w.]+:')
 """The module in a serialized object, which is ``__main__`` in a script and the file's name on a worker."""
@@ -228,3 +232,43 @@ def _source_of(code: CodeType) -> str:
     lines = linecache.getlines(code.co_filename)[code.co_firstlineno - 1 :]
     is_definition = lines and lines[0].lstrip().startswith(("def ", "async def ", "@"))
     return "".join(inspect.getblock(lines)) if is_definition else inspect.getsource(code)
+
+
+def source_digest(code: CodeType) -> str | None:
+    """Return a digest of a function's source that is equal in all versions of Python, or None if it has no source."""
+    return _source_digest(code, id(code))
+
+
+@functools.lru_cache(maxsize=4096)
+def _source_digest(code: CodeType, _identity: int) -> str | None:
+    lines = linecache.getlines(code.co_filename)[code.co_firstlineno - 1 :]
+    if not lines:
+        return None
+    if code.co_name == "<lambda>":  # its lines are often no complete statement
+        last = max(end or 0 for _, end, _, _ in code.co_positions())
+        text = "".join(line.strip() for line in lines[: max(last - code.co_firstlineno, 0) + 1])
+        return digest_without_secrets(text)
+    try:
+        block = "".join(inspect.getblock(lines))
+        tree = ast.parse(f"if True:\n{block}" if block[0].isspace() else block)
+    except (SyntaxError, ValueError, tokenize.TokenError):  # the file has changed since it was imported
+        return None
+    definitions = (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
+    definition = next(definitions, None)
+    if definition is None or as_written(definition.name) != as_written(code.co_name):
+        return None
+    return digest_without_secrets(_outline(definition.body))
+
+
+def _outline(node: object) -> str:
+    """Like `ast.dump`, but without docstrings, and without empty fields, to which each version of Python adds some."""
+    if isinstance(node, list):
+        return " ".join(filter(None, map(_outline, cast("list[object]", node))))
+    if isinstance(node, ast.Constant):
+        return hex(node.value) if type(node.value) is int else ascii(node.value)
+    if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+        return ""
+    if not isinstance(node, ast.AST):
+        return str(node)
+    fields = [f"{name}={_outline(value)}" for name, value in ast.iter_fields(node) if value]
+    return f"{type(node).__name__}({', '.join(fields)})"

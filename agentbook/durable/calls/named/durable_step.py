@@ -63,6 +63,7 @@ from agentbook.durable.calls.replay.escaped_errors import how_to_settle, make_un
 from agentbook.durable.calls.replay.replay_check import ReplayCheck
 from agentbook.durable.calls.step_roles import step_span
 from agentbook.durable.calls.tool_call_types import function_name, tool_of
+from agentbook.durable.calls.watched_data import Watch, reach_of, watch_of_call
 from agentbook.durable.journal.approval_requests import changed_arguments, verdict
 from agentbook.durable.journal.effect_ledger import digest_of_error
 from agentbook.durable.journal.error_origins import home_of, package_of
@@ -372,6 +373,15 @@ class DurableStep(DurableCall[StepOutcome]):
                 return await self.perform()
         except HaltSignal as over_budget:
             return StepOutcome(error=over_budget)
+
+    def watch(self) -> Watch:
+        call = self.call
+        if call.made_by is None:
+            return Watch() if call.role == "model" else watch_of_call()
+        if call.role == "model":  # its provenance is that of the agent, whose tools are not running
+            return Watch(call.made_by.reach.of_others)
+        given = [*call.args, *call.kwargs.values(), getattr(call.function, "__self__", None)]
+        return watch_of_call(call.made_by.reach.whole | reach_of(given))
 
     def was_interrupted(self) -> bool:
         return self._steps.is_unknown(self.call) or self._was_interrupted_as_safe()

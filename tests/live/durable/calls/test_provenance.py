@@ -56,7 +56,7 @@ def defined(source=ASK, file="<cell 1>"):
         ("0, []", "7, [1]", ""),
     ],
 )
-def test_only_code_and_constants_count_as_a_change(old, new, changed):
+def test_only_code_and_constants_count_as_a_change_of_a_runs_code(old, new, changed):
     before = provenance_of(defined()["ask"]).stored
     assert provenance_of(defined(ASK.replace(old, new), "<cell 2>")["ask"]).changes(before) == changed
 

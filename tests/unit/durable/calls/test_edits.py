@@ -10,6 +10,7 @@ import pytest
 
 from agentbook.base.edited_parts import EditedPart
 from agentbook.durable.calls.provenance import edits_between, provenance_of
+from agentbook.durable.calls.watched_data import Watch
 from agentbook.reuse.call_code import TurnCode
 
 NOTEBOOK = '''
@@ -118,7 +119,7 @@ EDITS = {
         ("File it.", "Shred it.", "tool file"),
         ('"found"', '"lost"', "tool file"),
         ('"temperature": 0', '"temperature": 1', "tool file"),
-        ('"id": 1', '"id": 2', ""),
+        ('"id": 1', '"id": 2', "variable rows"),
         ('"""Round."""', '"""Round it."""  # to cents', ""),
     ],
     "clerk": [
@@ -179,8 +180,9 @@ def test_running_the_tools_is_no_edit_and_another_closure_is(run_all):
 
     notebook = run_all(NOTEBOOK)
     before, mail = provenance_of(notebook.agent).stored, mail_in(notebook)
-    notebook.search()
-    notebook.mail("ada")
+    with Watch(provenance_of(notebook.agent).reach.whole):
+        notebook.search()
+        notebook.mail("ada")
     assert provenance_of(notebook.agent).edits(before) == []
     assert not edits_between(mail, mail_in(notebook))
     assert edits_between(mail, mail_in(run_all(NOTEBOOK.replace("make(3)", "make(4)"))))
@@ -197,7 +199,8 @@ def test_moving_the_code_to_a_file_and_another_process_is_no_edit(run_all, tmp_p
     )
     monkeypatch.setenv("PYTHONHASHSEED", "7")
     printed = subprocess.run([sys.executable, "-c", script], cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert printed.stdout.splitlines() == [provenance_of(getattr(notebook, name)).stored for name in EDITS]
+    for name, stored in zip(EDITS, printed.stdout.splitlines(), strict=True):
+        assert provenance_of(getattr(notebook, name)).edits(stored) == []
 
 
 def test_an_edit_of_the_last_of_many_tools_is_seen(run_all):
@@ -245,7 +248,7 @@ def test_the_cell_id_in_a_private_name_of_marimo_is_no_edit(monkeypatch):
         return module.agent
 
     before = provenance_of(agent_in("Hbol", PRIVATE_NAMES)).stored
-    moved = agent_in("MJUe", PRIVATE_NAMES + "_log.append(5)")
+    moved = agent_in("MJUe", PRIVATE_NAMES)
     assert provenance_of(moved).edits(before) == []
     edited = agent_in("vblA", PRIVATE_NAMES.replace("[], 2", "[], 3"))
     assert provenance_of(edited).edits(before) == [EditedPart("variable", "_RATE")]
