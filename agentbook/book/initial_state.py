@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
+from weakref import WeakKeyDictionary
 
 from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.agents import RemoteAgent, initial_values_of
+from agentbook.agents.authoring.reloading import reassigned_variables
 from agentbook.agents.authoring.tools import Tool
 from agentbook.base.edited_parts import EditedPart
-from agentbook.base.errors import ConfigError
+from agentbook.base.errors import ConfigError, UsageError, ValueNotJournalable
 from agentbook.base.notices import first_few
 from agentbook.base.state import folders
 from agentbook.base.state.values import Packed, Pickler, Values, digest_of, links_among, pack
@@ -120,6 +122,59 @@ class InitialState:
             return []
         changes = changes_between(await state_store.initial_values(connection, run.initial_state), self.values)
         return list(folders.without_internal(changes) or changes)
+
+
+_replacements = WeakKeyDictionary[BaseAgent, dict[str, dict[str, str]]]()
+"""By agent and by cell, the `_replaced_values` when that cell first ran with that agent."""
+
+
+def check_variables(
+    agent: BaseAgent, *cell: str, state: Mapping[str, object] | None = None, keep: bool = False
+) -> None:
+    """Refuse to run a cell again if a variable that the agent's Python tool holds has got another value since.
+
+    A cell that runs with this agent for the first time only warns: a notebook may use one name for several tables, and
+    Run All creates the agent again.
+
+    Args:
+        cell: the names by which the cell may be known, such as its id and its text.
+        state: the argument ``state=``, whose values replace those of the tools.
+        keep: True if the user wants the recorded answer, whatever has changed.
+
+    Raises:
+        UsageError: The tool would compute with the old value.
+    """
+    check_state(state)
+    replaced = _replaced_values(agent, state or {})
+    by_cell = _replacements.setdefault(agent, {})
+    earlier = [by_cell[name] for name in cell if name in by_cell]
+    for variable, digest in replaced.items():
+        problem = (
+            f"`{variable}` was assigned again, but the agent's Python tool still has its old value. To use the new "
+            "one, run the code that creates that tool and the agent again."
+        )
+        if not keep and any(values.get(variable) != digest for values in earlier):
+            raise UsageError(f"{problem} If `{variable}` now means something else, give one of them another name.")
+        warn(problem)
+    for name in cell:
+        by_cell.setdefault(name, replaced)
+
+
+def _replaced_values(agent: BaseAgent, state: Mapping[str, object]) -> dict[str, str]:
+    """Return the digests of the notebook's variables that no longer equal what they gave to an agent's tools."""
+    replaced: dict[str, str] = {}
+    for variable, old, new in reassigned_variables(agent, state):
+        digest = _digest_of_value(new, agent.pickler)
+        if digest != _digest_of_value(old, agent.pickler):  # the user may have run only the cell that loads it again
+            replaced[variable] = digest
+    return replaced
+
+
+def _digest_of_value(value: object, pickler: Pickler | None) -> str:
+    try:
+        return pack("value", value, pickler).stored.sha256
+    except ValueNotJournalable:
+        return type(value).__name__
 
 
 def refuse_state(state: Mapping[str, object] | None) -> None:

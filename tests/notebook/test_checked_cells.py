@@ -1,6 +1,7 @@
 """What a cell says around a check: an interrupt, and a variable that was assigned again."""
 
 import pytest
+from support.deadlines import DEADLINE
 
 AGENTS = """
 import threading
@@ -45,17 +46,25 @@ def test_a_slow_check_shows_a_notice_and_its_interrupt_one_line(kernel):
 
 
 @pytest.mark.parametrize("name", ["rows", "table"])
-def test_a_turn_warns_that_the_python_tool_has_the_object_of_a_variable_that_was_assigned_again(kernel, name):
+def test_a_turn_raises_if_the_variable_of_its_python_tool_was_assigned_another_value_since(kernel, name):
     create = f"counter = Agent('counter', model=ScriptedModel(['Done.']), tools=[python_tool({name}=rows)])"
 
-    def warns(*cells):
+    def outcome(*cells, text="Count", options=""):
         for cell in cells:
             kernel.execute(cell)
-        return "`rows` was assigned again" in kernel.execute("%%turn counter --wait\nCount", cellId=name).text
+        cell = kernel.execute(f"%%turn counter --wait{options}\n{text}", cellId=name)
+        if cell.kernel.reply(cell.message, DEADLINE)["status"] == "error":
+            return "raises"
+        return "warns" if "`rows` was assigned again" in cell.text else "passes"
 
-    assert not warns("rows = [1, 2]", create, "rows.append(3)")
-    assert warns("rows = rows[1:]")
-    assert not warns(create)
+    assert outcome("rows = [1, 2]", create, "rows.append(3)") == "passes"
+    assert outcome("rows = [1, 2, 3]") == "passes"
+    assert outcome("rows = rows[1:]") == outcome() == outcome(text="Count them") == "raises"
+    assert outcome(options=" --keep") == "warns"
+    assert outcome(create) == "passes"
+    for _ in range(2):  # Run All of a notebook that uses the name for something else
+        assert outcome("rows = [1, 2]", create, "rows = ['other']") == outcome() == "warns"
+    assert outcome("rows = ['third']") == "raises"
 
 
 COUNTED = """

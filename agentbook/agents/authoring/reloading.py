@@ -11,7 +11,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from enum import EnumType
 from functools import cached_property
 from typing import Any
@@ -130,10 +130,13 @@ def note_variables(values: Mapping[str, object]) -> None:
             _held_by[name, id(value)] = name if name in holders else holders[0]
 
 
-def reassigned_variables(agent: BaseAgent, namespace: Namespace) -> list[str]:
-    """Return the variables that have got another object since an agent's tools received theirs."""
-    given = ((_held_by.get((name, id(value)), ""), value) for name, value in agent.initial_values.items())
-    return [variable for variable, value in given if namespace.get(variable, value) is not value]
+def reassigned_variables(agent: BaseAgent, ignored: Container[str]) -> Iterator[tuple[str, object, object]]:
+    """Yield each variable that has got another object since an agent's tools received theirs, with both objects."""
+    namespace: Namespace = getattr(ipython_shell(), "user_ns", {})
+    for name, given in agent.initial_values.items():
+        variable = _held_by.get((name, id(given)), "")
+        if name not in ignored and namespace.get(variable, given) is not given:
+            yield variable, given, namespace[variable]
 
 
 def outdated_tools(agent: BaseAgent) -> Iterator[str]:
