@@ -1,8 +1,9 @@
 """`ForkInterceptor`: decides every call of a fork that the fork's own journal lacks (docs/how-to/fork-a-run.md).
 
 A fork is an ordinary run from the top, and no record is copied. A call gets the outcome of the original's matching
-call, or a pretended value. **Otherwise only a model request, a read-only call or a call named in `live` runs, and
-everything else waits for an approval.** ``safe`` is not enough: it means idempotent, not free of effects.
+call, unless it is an edited read, or a pretended value. **Otherwise only a model request, a read-only call or a call
+named in `live` runs, and everything else waits for an approval.** ``safe`` is not enough: it means idempotent, not free
+of effects.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.rereads import Checking
 from agentbook.durable.calls.scopes import RunScope
 from agentbook.durable.journal.approval_requests import key_of_approval
+from agentbook.durable.journal.call_sources import read_source
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.records import ApprovalReason
 from agentbook.durable.journal.redaction import Redactor
@@ -31,8 +33,9 @@ from agentbook.durable.runs.budgets import Budget
 from agentbook.durable.runs.snapshots import Fork, RunSnapshot
 from agentbook.history.calls import Call
 from agentbook.reuse import originals
+from agentbook.reuse.call_code import TurnCode
 from agentbook.reuse.copying import DIVERGED, WAITS, Copier
-from agentbook.reuse.originals import Original, journal_of
+from agentbook.reuse.originals import Original, OriginalCall, journal_of
 from agentbook.reuse.try_ledger import Progress
 
 log = logging.getLogger(__name__)
@@ -177,8 +180,8 @@ def ending_note(run: str, fork: Fork, calls: Iterable[Call]) -> str | None:
     if fork.of is None or not all(call.source for call in made):
         return None
     return (
-        f"Fork {run} made no new call: run {fork.of} answered all of them. A change inside a tool or a step's function "
-        "does not make a call new. Name the call with at=…"
+        f"Fork {run} made no new call: run {fork.of} answered all of them. An edited tool or step runs again only if "
+        "it is read-only. Name any other call with at=…"
     )
 
 
@@ -189,11 +192,12 @@ class ForkDiverged(Diverged):
 class ForkInterceptor(Copier):
     """The interceptor of one journal of a fork."""
 
-    def __init__(self, fork: Fork, original: Original, writer: Writer, progress: Progress) -> None:
+    def __init__(self, fork: Fork, original: Original, writer: Writer, progress: Progress, code: TurnCode) -> None:
         super().__init__(original, writer, fork.pretend)
         self._fork = fork
         self._writer = writer
         self._progress = progress
+        self._code = code
         self._permitted: set[str] = set()
         self._has_noted_edit = False
 
@@ -245,6 +249,13 @@ class ForkInterceptor(Copier):
         if not self._has_noted_edit:
             self._has_noted_edit = True
             notify(log, _BY_PLACE.format(run=root_of(self._run)), warning=True)
+
+    def _is_outdated(self, call: NewCall, equal: OriginalCall) -> bool:
+        """Return True for a read whose code or data was edited. A value that the user has supplied stays."""
+        if not call.read_only or equal.made_by is None or read_source(equal.source).kind == "edited":
+            return False
+        code = call.made_by if isinstance(call, NewStep) and call.kind == "step" else self._code.of_tool(call.name)
+        return code is not None and bool(code.changed_parts(equal.made_by, with_containers=True))
 
     def _follows_own_effect(self, call: NewCall) -> bool:
         """Return True for a read that the original cannot answer, because the fork has changed the world since."""

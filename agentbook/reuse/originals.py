@@ -27,6 +27,7 @@ from agentbook.durable.journal.records import (
     NOT_COPIED,
     REPORT_FIELDS,
     Answer,
+    CallCode,
     CallReport,
     Doubt,
     ErrorInfo,
@@ -71,6 +72,7 @@ class OriginalCall(CallReport, BaseModel):
             that timed out is ``unknown``.
         interruption: with `is_resolved` and `doubt`, as in `Use`.
         unknown_key: in a try's ledger, the key of the executed call whose unknown outcome this is.
+        made_by: the provenance of a safe tool or step, if its records have one.
     """
 
     model_config = ConfigDict(extra="forbid", defer_build=codec.DEFER_BUILD)
@@ -92,6 +94,7 @@ class OriginalCall(CallReport, BaseModel):
     is_resolved: bool = False
     doubt: Doubt | None = None
     unknown_key: str | None = None
+    made_by: str | None = None
 
 
 class OriginalStop(BaseModel):
@@ -224,6 +227,7 @@ def original_of(histories: Sequence[History], point: Call | None, value: list[Js
     for call, copy in zip(usable, frozen, strict=True):
         copy.overlapped = not parallel.isdisjoint(_ancestry(call))
         copy.changes = changed_arguments(approvals.get(call.key))
+        copy.made_by = _made_by(call)
 
     start = -1 if point is None else usable.index(point)
     for call, copy in zip(usable[start + 1 :], frozen[start + 1 :], strict=True):
@@ -245,6 +249,15 @@ def original_of(histories: Sequence[History], point: Call | None, value: list[Js
     escapes_keys = claim is not None and claim.escapes_keys
     indexes = [usable.index(call) for call in path]
     return Original(calls=frozen, keys=keys, escapes_keys=escapes_keys, path=indexes, stops=stops)
+
+
+def _made_by(call: Call) -> str | None:
+    if call.kind not in ("tool", "step") or call.replay != "safe":
+        return None
+    if call.kind == "step":
+        return getattr(call.end.record, "made_by", None) if call.end else None
+    code = getattr(role_of(call) or call.events[0].record, "code", None)
+    return code.made_by if isinstance(code, CallCode) else None
 
 
 def overlapping(histories: Sequence[History]) -> set[Call]:

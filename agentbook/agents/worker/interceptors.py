@@ -45,7 +45,7 @@ class ReusePort(Protocol):
         """Apply the run's restrictions to the rest of the current task. Call it after `enter_run`."""
 
     def call_code(self, run: RunSnapshot) -> CodePort | None:
-        """Return an object for one turn if the records of its calls must describe their code."""
+        """Return an object for one turn, with which the records of its calls describe their code."""
 
     async def load(self, connection: Connection, run: RunSnapshot) -> None:
         """Read the calls of earlier runs. Call it before the claim."""

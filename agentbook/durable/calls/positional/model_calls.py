@@ -86,7 +86,7 @@ class ModelCalls:
             response = await self._execute_request(new, use.outcome, None)
             response["source"] = use.source
         code = self._journal.services.code
-        if code is not None:
+        if code is not None and code.is_complete:
             response["code"] = code.for_model()
         # The response is stored before the code sees it. A tool call that followed from an unstored response could not
         # be replayed, because the model would answer differently the next time.
