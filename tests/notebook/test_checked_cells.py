@@ -5,9 +5,10 @@ from support.deadlines import DEADLINE
 
 AGENTS = """
 import threading
+from collections import UserDict
 from agentbook import python_tool
 
-prices = {"lamp": 10}
+prices = UserDict(lamp=10)  # it stands for a database
 slow, may_return = threading.Event(), threading.Event()
 
 @tool(read_only=True)

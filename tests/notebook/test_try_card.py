@@ -133,7 +133,8 @@ def test_a_try_without_the_message_of_a_card_does_not_show_the_answer_to_another
 
 
 SHOP = """
-prices = {"lamp": 10, "desk": 20}
+from collections import UserDict
+prices = UserDict(lamp=10, desk=20)  # it stands for a database
 
 @tool(read_only=True, cache=True)
 def search(item: str) -> str:

@@ -6,13 +6,14 @@ Each message starts the plan again, and ``$`` in it stands for the message. Requ
 
 import asyncio
 import threading
+from collections import UserDict
 
 from agentbook import Agent, ToolCall, sub_agent, tool
 from agentbook.models import ToolMessage
 from support.deadlines import DEADLINE
 
 log: list[str] = []
-gates: dict[str, threading.Event] = {}
+gates = UserDict[str, threading.Event]()  # a test's change of a plain dict would be an edit of the tools
 
 
 def reset() -> None:

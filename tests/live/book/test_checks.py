@@ -4,6 +4,7 @@ import signal
 import subprocess
 import sys
 import threading
+from collections import UserDict
 from pathlib import Path
 
 import openai
@@ -45,7 +46,7 @@ from agentbook.jetstream.client.streams import INPUTS, JOURNAL, PAYLOADS, RUNS
 from agentbook.reuse.check import ExchangeCheck
 from agentbook.views.tries import hint
 
-data: dict[str, object] = {}
+data = UserDict[str, object]()  # it stands for a database: a change of a plain dict would be an edit
 may_answer = threading.Event()
 routes = pytest.mark.parametrize("agent", [planned_agent, planned_pydantic_agent], ids=["Agent", "Pydantic AI"])
 

@@ -1,5 +1,7 @@
 """A reply that a retry or "Run it again" has replaced answers no later try, check or fork."""
 
+from collections import UserList
+
 import openai
 import pydantic_ai
 import pytest
@@ -16,7 +18,7 @@ from agentbook.base.ids import CELL_REQUEST
 from agentbook.base.wrappers import wrap_foreign
 from agentbook.book.starting import Starter
 
-replies: list[str] = []
+replies = UserList[str]()  # a change of a plain list would be an edit of the model
 """What the model says next, whatever it is asked: a text, or a call such as ``mail a``."""
 
 

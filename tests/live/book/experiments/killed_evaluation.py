@@ -9,6 +9,7 @@ import os
 import re
 import signal
 import sys
+from collections import UserDict
 from pathlib import Path
 
 from pydantic_ai.messages import ModelResponse, ToolCallPart
@@ -21,8 +22,8 @@ from agentbook import Agent, ToolCall, tool
 
 options = json.loads(sys.argv[1])
 log = Path(options["log"])
-# Only state may differ between the processes: other data that the models read would be an edit.
-seen = {"requests": set(log.read_text().splitlines()), "most": options["kill_at"]}
+# Only an object may differ between the processes: other data that the models read would be an edit.
+seen = UserDict(requests=set(log.read_text().splitlines()), most=options["kill_at"])
 appending = os.open(log, os.O_WRONLY | os.O_APPEND)
 requests = []
 

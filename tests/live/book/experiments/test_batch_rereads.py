@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import threading
 import time
+from collections import UserDict
 from dataclasses import dataclass
 
 import pytest
@@ -19,7 +20,7 @@ both_agents = pytest.mark.parametrize("make", [planned_agent, planned_pydantic_a
 
 KEPT = "Finished rows keep their recorded reads in this call."
 
-stock = {}
+stock = UserDict()  # it stands for a database: a change of a plain dict would be an edit
 
 
 @pytest.fixture(autouse=True)
@@ -262,14 +263,15 @@ evaluator = Fits(given=[""])
 """
 
 
-def test_each_edit_of_an_evaluator_gives_new_scores_and_unseen_data_gets_a_notice(book, caplog):
+def test_each_edit_of_an_evaluator_gives_new_scores_and_a_reuse_gets_a_notice(book, caplog):
     def judge(source, data=()):
         module = {"__name__": __name__, "dataclass": dataclass, "Evaluator": Evaluator, "log": log, "data": list(data)}
         exec(source, module)
         return passed(book.evaluate(planned_agent(), cases("a", module["evaluator"]), name="stock"))
 
     assert (judge(EVALUATOR), caplog.text) == ([True], "")
-    assert (judge(EVALUATOR, ["x"]), logged("judge")) == ([True], ["judge"])
+    assert (judge(EVALUATOR), logged("judge")) == ([True], ["judge"])
     assert "Recorded judgements of Fits were reused" in caplog.text
+    assert judge(EVALUATOR, ["x"]) == [False]
     lines = [line for line in EVALUATOR.splitlines() if '""' in line]
     assert [line for line in lines if judge(EVALUATOR.replace(line, line.replace('""', '"x"'))) != [False]] == []
