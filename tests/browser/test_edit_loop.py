@@ -176,7 +176,8 @@ def test_a_try_is_compared_runs_a_call_again_and_lists_the_effects_of_others(ope
 
 
 SHOP = """
-prices = {"lamp": 10}
+from collections import UserDict
+prices = UserDict(lamp=10)  # it stands for a database
 orders = []
 
 @tool(read_only=True, cache=True)

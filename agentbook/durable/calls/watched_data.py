@@ -15,7 +15,7 @@ import sys
 import threading
 from collections.abc import Collection, Iterable, Mapping
 from functools import partial
-from types import BuiltinFunctionType, FunctionType, MethodType
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Self, cast
 
 from agentbook.base.user_files import is_user_class, is_user_file
@@ -36,7 +36,7 @@ LARGE = 10_000
 """A container with more values is compared around a whole run or block, and not around each call."""
 
 _FIRST_SWEEP = 64
-_FARTHEST = 4
+_FARTHEST = 8
 _MOST_ATTRIBUTES = 64
 
 
@@ -171,7 +171,7 @@ _including = threading.RLock()
 
 
 class RunWatch(Watch):
-    """Encloses a run's execution or a block.
+    """Encloses a run's execution.
 
     A container that only tools can reach is watched only during calls. So the user can edit it while the model is
     replying, as the next cell of a Run All does if a ``%%turn`` cell does not wait.
@@ -188,10 +188,27 @@ class RunWatch(Watch):
         super().__init__([*throughout, *large])
 
 
+class BlockWatch(RunWatch):
+    """Encloses a block, whose own statements are the user's code."""
+
+    __slots__ = ()
+
+
 def watch_of_call(reach: Collection[int] = ()) -> Watch:
     """Return the scope for a tool or a step. `reach` adds to what the enclosing run can reach."""
     run = RunWatch.innermost()
+    if isinstance(run, BlockWatch):
+        return watch_of_awaited(reach)
     return Watch(reach if run is None else [*reach, *run.in_calls])
+
+
+def watch_of_awaited(reach: Collection[int]) -> Watch:
+    """Return the scope for code that the user's own code is waiting for, such as an evaluator or a block's step.
+
+    No change is the user's meanwhile, so this also covers the small containers that are not known to be in its `reach`.
+    """
+    small = [id(known.value) for known in _watched(_containers.by_id.copy()) if not known.is_large]
+    return Watch([*reach, *small])
 
 
 def watch_of_thread() -> Watch:
@@ -233,12 +250,20 @@ def _referents(value: object) -> list[object]:
     if kind is FunctionType:
         return _variables_of(cast("FunctionType", value))
     own_class = cast("type", value) if issubclass(kind, type) else kind
-    if not is_user_class(own_class):
-        return []
+    if not is_user_class(own_class):  # a library's object may call the user back, as a `FunctionModel` does
+        attributes = [] if own_class is value else _attributes(value)
+        return [held for held in attributes if type(held) in (FunctionType, MethodType)]
     members = [member for base in filter(is_user_class, own_class.__mro__) for member in list(vars(base).values())]
-    attributes = [] if own_class is value else gc.get_referents(value)  # unlike `vars`, it runs no code of the class
-    inner = [item for held in attributes if type(held) is dict for item in gc.get_referents(held)[:_MOST_ATTRIBUTES]]
-    return [*members, *attributes, *inner]
+    return members if own_class is value else [*members, *_attributes(value)]
+
+
+def _attributes(instance: object) -> list[object]:
+    """Return the values of an object's attributes. Unlike `vars`, this runs no code of its class."""
+    if not type(instance).__dictoffset__ or type(instance) is ModuleType:
+        return []
+    held = gc.get_referents(instance)[:_MOST_ATTRIBUTES]
+    dicts = [cast("dict[object, object]", item) for item in held if type(item) is dict]
+    return [*held, *(item for values in dicts if len(values) <= _MOST_ATTRIBUTES for item in gc.get_referents(values))]
 
 
 def _variables_of(function: FunctionType) -> list[object]:

@@ -170,14 +170,14 @@ def update_python(monkeypatch):
     monkeypatch.setattr(provenance, "_walks", {})
 
 
-def test_a_cached_read_of_unknown_provenance_runs_again_once(store, notebook, monkeypatch):
+def test_a_cached_read_of_another_python_is_kept(store, notebook, monkeypatch):
     store.cell("stock", cache=["stock"])
     store.stock = 7
     update_python(monkeypatch)
     answers = [store.cell("stock", cache=["stock"]) for _ in range(2)]
     monkeypatch.setattr(api, "in_interactive_cell", lambda: False)
     answers.append(store.cell("stock", cache=["stock"]))
-    assert (answers, store.reads, len(store.provider.asked)) == (["7", "7", "7"], 2, 3)
+    assert (answers, store.reads, len(store.provider.asked)) == (["5", "5", "5"], 1, 2)
 
 
 @pytest.mark.parametrize("crash_at", ["order", None], ids=["after a crash", "after an effect"])

@@ -93,8 +93,14 @@ def test_a_tools_change_counts_neither_now_nor_after_a_restart(data, by_tool, by
     assert restarted.edits(second_cell) == ""
 
 
-def test_a_change_through_an_object_is_the_runs():
-    mailer = "class Mailer:\n    def send(self): DATA.append(1)\nmailer = Mailer()\n"
+@pytest.mark.parametrize(
+    "mailer",
+    [
+        "class Mailer:\n    def send(self): DATA.append(1)\nmailer = Mailer()\n",
+        "import argparse\nmailer = argparse.Namespace(send=lambda: DATA.append(1))\n",
+    ],
+)
+def test_a_change_through_an_object_is_the_runs(mailer):
     kernel = Kernel(f"DATA = []\n{mailer}def read(): return DATA\ndef send(): mailer.send()")
     before = kernel.code.stored
     with Watch(provenance_of(kernel.variables["send"]).reach.whole):
