@@ -54,27 +54,27 @@ def digest_without_secrets(text: str) -> str:
     return hashlib.sha256(public.encode(errors="replace")).hexdigest()
 
 
-class Copy(NamedTuple):
+class DataCopy(NamedTuple):
     """The `contents` of a container at one moment, and the number of values in them."""
 
     contents: Any
     size: int
 
 
-def copy_of(container: object) -> Copy:
+def copy_of(container: object) -> DataCopy:
     copier = _Copier()
     contents = copier.copy(container, 0)
-    return Copy(contents, copier.size)
+    return DataCopy(contents, copier.size)
 
 
-def copy_again(container: Any, last: Copy) -> Copy:
+def copy_again(container: Any, last: DataCopy) -> DataCopy:
     """Like `copy_of`, but faster for a list that has only grown, as a tool's log does with each call."""
     if type(container) is list:
         items = cast("list[object]", container).copy()
         known = len(last.contents)
         if is_same(items[:known], last.contents):
             added = copy_of(items[known:])
-            return Copy(last.contents + added.contents, last.size + added.size)
+            return DataCopy(last.contents + added.contents, last.size + added.size)
     return copy_of(cast("object", container))
 
 
