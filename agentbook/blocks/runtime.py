@@ -25,7 +25,6 @@ from agentbook.durable.calls.named.step_tasks import InFlightStep, StepOutcome
 from agentbook.durable.calls.named.steps import Steps
 from agentbook.durable.calls.named.workflow_runtime import WorkflowRuntime
 from agentbook.durable.calls.positional.turn_journal import TurnJournal
-from agentbook.durable.calls.provenance import ChangeWarnings
 from agentbook.durable.calls.replay.code_execution import CancelledCall, CodeExecution, execution_behind, execution_of
 from agentbook.durable.calls.replay.code_tasks import CodeTask
 from agentbook.durable.calls.run_services import RunServices
@@ -221,7 +220,6 @@ class BlockRuntime(WorkflowRuntime):
     def __init__(self, journal: TurnJournal, services: RunServices) -> None:
         # A block's loop variables are globals, and the user watches its output.
         super().__init__(journal, replace(services, with_globals=True, shows_output=True))
-        self._changes = ChangeWarnings(with_containers=True)
         self._blocks: list[CodeExecution] = []
         self._seen: dict[str, SeenStep] = {}
         self._owners: dict[str, SeenStep] = {}
@@ -260,7 +258,9 @@ class BlockRuntime(WorkflowRuntime):
                 f"Step {name!r} returns its recorded result, but its arguments cannot be compared. "
                 "Pass an id with them."
             )
-        return super()._check_for_edits(call, step, name, may_rerun=may_rerun)
+        # Data is often corrected to retry a failed effect. That does not outdate the effects that have happened.
+        self._changes.check_step(name, call.made_by, step.value, with_containers=call.replay == "safe")
+        return call
 
     def _with_edit(self, call: StepCall, value: StepValue) -> StepCall:
         later = _call_after(value, call, self.facts)
