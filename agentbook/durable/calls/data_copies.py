@@ -96,11 +96,11 @@ class _Copier:
         self._seen: set[int] = set()
 
     def copy(self, value: Any, depth: int) -> Any:
-        kind = type(cast("object", value))
+        kind = _kind_of(value)
         if kind not in _NESTING or depth == _DEEPEST:
             return value
         # One atomic operation, because another thread may be changing the container.
-        copy: Any = dict(value) if kind in _DICTS else kind(value)  # pyright: ignore[reportCallIssue]
+        copy = cast("Any", dict if kind in _DICTS else kind)(value)
         self.size += len(copy)
         if kind is set or _NESTING.isdisjoint(map(type, copy.values() if kind in _DICTS else copy)):
             return copy
@@ -119,18 +119,22 @@ def merged(own: Any, before: Any, after: Any) -> Any:
 
     The result is what the user's code produces after a restart, when the recorded calls do not run again.
     """
-    kind = type(cast("object", after))
+    kind = _kind_of(after)
     if is_same(before, after):
         return own
-    if kind not in (dict, list, set) or type(before) is not kind or not after:
+    if kind not in (dict, list, set) or _kind_of(before) is not kind or not after:
         return after
-    if type(own) is not kind:
+    if _kind_of(own) is not kind:
         return merged(kind(), before, after)  # a run has created this container
     if is_same(own, before):
         return after
     if kind is set:
         return (own - (before - after)) | (after - before)
     return _merged_dict(own, before, after) if kind is dict else _merged_list(own, before, after)
+
+
+def _kind_of(value: object) -> Any:
+    return type(value)
 
 
 def _merged_dict(own: dict[object, object], before: dict[object, object], after: dict[object, object]) -> object:

@@ -35,6 +35,7 @@ from agentbook.durable.calls.scopes import Scope
 LARGE = 10_000
 """A container with more values is compared around a whole run or block, and not around each call."""
 
+_WATCHABLE = CONTAINERS | {tuple}
 _FIRST_SWEEP = 64
 _FARTHEST = 8
 _MOST_ATTRIBUTES = 64
@@ -229,7 +230,7 @@ def reach_of(values: Iterable[object]) -> set[int]:
     for _ in range(_FARTHEST):
         following: list[object] = []
         for value in values:
-            if type(value) in CONTAINERS or type(value) is tuple:
+            if type(value) in _WATCHABLE:
                 reach.add(id(value))
             elif id(value) not in seen:
                 seen[id(value)] = value
@@ -249,12 +250,13 @@ def _referents(value: object) -> list[object]:
         return [fixed.func, *fixed.args, *fixed.keywords.values()]
     if kind is FunctionType:
         return _variables_of(cast("FunctionType", value))
-    own_class = cast("type", value) if issubclass(kind, type) else kind
+    is_class = issubclass(kind, type)
+    own_class = cast("type", value) if is_class else kind
     if not is_user_class(own_class):  # a library's object may call the user back, as a `FunctionModel` does
-        attributes = [] if own_class is value else _attributes(value)
+        attributes = [] if is_class else _attributes(value)
         return [held for held in attributes if type(held) in (FunctionType, MethodType)]
     members = [member for base in filter(is_user_class, own_class.__mro__) for member in list(vars(base).values())]
-    return members if own_class is value else [*members, *_attributes(value)]
+    return members if is_class else [*members, *_attributes(value)]
 
 
 def _attributes(instance: object) -> list[object]:
