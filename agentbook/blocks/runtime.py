@@ -363,7 +363,12 @@ def _answer_about_edit(call: StepCall, value: StepValue, facts: Facts) -> str | 
         return None
     # A value is kept only for the code that has first received it after the override, so another edit asks again.
     received = facts.matched.get(ruling.was or "")
-    if received and received.seq > ruling.seq and call.made_by and call.made_by.changes(received.made_by, with_containers=True):
+    if (
+        received
+        and received.seq > ruling.seq
+        and call.made_by
+        and call.made_by.changes(received.made_by, with_containers=True)
+    ):
         return None
     return ruling.ruling
 
