@@ -24,7 +24,7 @@ from agentbook.reuse import reviews
 _CARD_SECONDS = 5.0  # for the card to load and reply. A card that is later can still take the decision.
 _TICK_SECONDS = 0.1
 
-_OPTIONS = reviews.Options("run the cell with --keep", "run it with --reread once")
+_OPTIONS = reviews.HowToDecide("run the cell with --keep", "run it with --reread once")
 
 
 def refuse_in_doubt(card: RunCard) -> None:

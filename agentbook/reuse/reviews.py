@@ -20,7 +20,7 @@ _MOST_KEPT = 50
 _TO_BE_UPDATED = AnswerDoubt(text="You have chosen to update this answer. Run its cell again to do so.")
 
 
-class Options(NamedTuple):
+class HowToDecide(NamedTuple):
     """How the caller of one route keeps an answer, and how it updates one, as in ``pass keep=True``."""
 
     keep: str
@@ -126,7 +126,7 @@ async def refuse_open(connection: Connection, run: str, messages: Iterable[str])
         raise AnswerInDoubt(f"The answer of run {run} may be out of date. {in_words(doubts)}\n{advice}", [run])
 
 
-def refusal(subject: str, runs: Sequence[str], doubts: Sequence[AnswerDoubt], options: Options) -> AnswerInDoubt:
+def refusal(subject: str, runs: Sequence[str], doubts: Sequence[AnswerDoubt], options: HowToDecide) -> AnswerInDoubt:
     """Return the error for an open question. `subject` names the answer, as in ``The answer of run order-42``."""
     if all(doubt.token for doubt in doubts):
         choice = f"To keep it, {options.keep} once. To update it, {options.update}."

@@ -64,7 +64,7 @@ class Rereads:
         self.is_interactive = False
         self.is_forced = False
         self.keeps = False
-        self._options = reviews.Options("pass keep=True", "pass reread=True once")
+        self._options = reviews.HowToDecide("pass keep=True", "pass reread=True once")
         self._steps = steps
         self._tools = tools
         self._effects: list[int] = []
@@ -89,7 +89,7 @@ class Rereads:
     async def begin_final(self) -> None:
         """Like `begin`, for a run that has completed, and so cannot take new results."""
         if self.is_wanted or self.keeps:
-            self._options = reviews.Options("pass keep=True", "fork the run with fork(at=…), and use the fork's id")
+            self._options = reviews.HowToDecide("pass keep=True", "fork the run with fork(at=…), and use the fork's id")
             await self._steps.on_run_loop(self.begin)
 
     async def run(self, call: AdapterCall, work: Work[AdapterResult]) -> RepeatedRead | None:

@@ -33,7 +33,7 @@ _MANY_ROWS = 20
 """If a read changes in this many rows, and in all of them, for the second time in a row, the batch asks."""
 
 _VARIES = "It has changed twice in a row, so these rows might be paid for on every call."
-_OPTIONS = reviews.Options("pass keep_old=True", "pass reread=True once")
+_OPTIONS = reviews.HowToDecide("pass keep_old=True", "pass reread=True once")
 
 
 class _RowChecks:
