@@ -103,6 +103,11 @@ class BaseAgent(Declared):
         return set(self.toolbox).union(*of_sub_agents)
 
     @property
+    def result_form(self) -> str | None:
+        """Identifies how the loop passes results to the model. None if the user's code runs between the calls."""
+        return None
+
+    @property
     def lists_all_tools(self) -> bool:
         """True if a run can call no tool or step other than the `tool_names`."""
         return False
@@ -377,6 +382,10 @@ class Agent(BaseAgent):
     def read_only(self) -> bool:
         """True if all its tools are safe, and none can start an unsafe step or another agent."""
         return not any(map(may_be_unsafe, self.toolbox.values()))
+
+    @property
+    def result_form(self) -> str | None:
+        return str(self.max_result_characters) if self.history is None and self.output is None else None
 
     @property
     def lists_all_tools(self) -> bool:

@@ -390,6 +390,24 @@ def test_another_limit_of_keep_recent_is_found(book):
     assert verdict(book, run, agent(1)).changes == ["requests"]
 
 
+@pytest.mark.parametrize(("first", "turns", "changes"), [(10_000, 1, ()), (100, 2, ["requests"])])
+def test_a_check_ends_after_the_last_call_unless_the_results_may_reach_the_model_differently(
+    book, monkeypatch, first, turns, changes
+):
+    def agent(limit):
+        tools = [tool(read_only=True, name="read")(look)]
+        return Agent("clerk", model=planned_model, tools=tools, instructions="|read price", max_result_characters=limit)
+
+    data["price"] = "1" * 1000
+    run = start(book, agent(first))
+    run.wait(DEADLINE)
+    executed = []
+    new_turn = ExchangeCheck._new_turn
+    monkeypatch.setattr(ExchangeCheck, "_new_turn", lambda self: executed.append(1) or new_turn(self))
+
+    assert (verdict(book, run, agent(10_000)).changes, len(executed), log) == (changes, turns, ["read price"])
+
+
 def test_a_check_needs_no_api_key_and_asks_about_a_change_that_it_cannot_answer(book, provider, monkeypatch):
     def agent():
         return Agent("clerk", model="anthropic:claude-small", tools=[tool(read_only=True)(look)])
@@ -540,7 +558,7 @@ def test_a_check_executes_only_its_own_exchange(book, agent, queued, monkeypatch
     for message in reversed(messages[:-1]):
         assert verdict(book, run, clerk, message).checked.same == ("read",)
         assert log == ["read price"]
-    assert sorted(turns) == list(range(len(turns)))
+    assert len(set(turns)) == len(turns)
 
 
 def test_what_the_code_of_an_earlier_exchange_now_adds_to_its_request_is_found_by_that_exchange(book):
