@@ -16,7 +16,7 @@ export class ReviewButtons {
     };
     this.keep = button(keepLabel, "keep_answer", KEEP_ANSWER);
     this.update = button("Update", "update", ANSWER_AGAIN);
-    this.allow = button("", "allow_hosts", ALLOW_HOST);
+    this.allow = button("Allow", "allow_hosts", ALLOW_HOST);
     const group = { class: "ab-review", role: "group", "aria-label": "Decision", hidden: true };
     this.root = make("span", group, this.keep, this.update, this.allow);
   }
@@ -27,6 +27,6 @@ export class ReviewButtons {
     this.keep.hidden = !buttons?.keep;
     this.update.hidden = !buttons?.update;
     this.allow.hidden = !buttons?.allow;
-    this.allow.textContent = buttons?.allow ?? "";
+    this.allow.textContent = buttons?.allow || "Allow";
   }
 }
