@@ -130,7 +130,7 @@ def refusal(subject: str, runs: Sequence[str], doubts: Sequence[AnswerDoubt], op
     """Return the error for an open question. `subject` names the answer, as in ``The answer of run order-42``."""
     if all(doubt.token for doubt in doubts):
         choice = f"To keep it, {options.keep} once. To update it, {options.update}."
-    elif any(doubt.host for doubt in doubts):
+    elif any(doubt.host or doubt.tool for doubt in doubts if not doubt.token):  # an update would repeat the write
         choice = f"To use it unchecked, {options.keep}."
     else:
         choice = f"To use it unchecked, {options.keep}. To update it, {options.update}."

@@ -47,6 +47,11 @@ async def note(connection: Connection, run: str, marks: Mapping[str, int]) -> No
     await storage.amend(connection, run, lambda it: it.model_copy(update={"unwrapped": merged(it.unwrapped, marks)}))
 
 
+async def note_failure(connection: Connection, run: str) -> None:
+    """Note that an execution has raised an error after the run's writes. Unlike a crash, that may happen each time."""
+    await storage.amend(connection, run, lambda it: it.model_copy(update={"failed_after": it.unwrapped}))
+
+
 async def forget_tools(connection: Connection, run: str) -> None:
     """Remove the marks of tools from a block whose code the user has mended."""
 
@@ -89,6 +94,7 @@ def doubt_about(mark: str) -> AnswerDoubt:
                 "Give the loop the function that journaled_tools returns, instead of the original. If your own code "
                 "answers such calls, name the tool in ignore_tools=."
             ),
+            tool=tool,
         )
     host = mark.removeprefix(_HOST)
     return AnswerDoubt(

@@ -35,8 +35,8 @@ class UnwrappedWrites:
             return
         if not await self._steps.on_run_loop(self._admit, mark):
             raise UsageError(
-                f"A {method} request to {host} was not sent, because an earlier answer has sent one outside any tool. "
-                f"{unwrapped.HOW_TO_WRAP} {unwrapped.how_to_allow(host)}"
+                f"A {method} request to {host} was not sent, because an earlier execution has sent one outside any "
+                f"tool. {unwrapped.HOW_TO_WRAP} {unwrapped.how_to_allow(host)}"
             )
         self._noted.add(mark)
 
@@ -46,6 +46,12 @@ class UnwrappedWrites:
         if mark not in self._noted:
             await self._steps.on_run_loop(self._admit, mark)
             self._noted.add(mark)
+
+    async def note_failure(self) -> None:
+        """Note that the loop has raised an error, so that running it again does not repeat its requests."""
+        if self._noted and self._checking is None:
+            run = self._steps.run
+            await self._steps.on_run_loop(unwrapped.note_failure, run.journal.writer.connection, root_of(run.id))
 
     async def _admit(self, mark: str) -> bool:
         run = self._steps.run
@@ -61,7 +67,8 @@ class UnwrappedWrites:
         as_try = root and root.snapshot.as_try
         if as_try is None and self._steps.block is None:
             return True  # only recovery runs this code again
-        is_repeated = mark in self.answered_with or (as_try is not None and turn <= as_try.unwrapped.get(mark, -1))
+        earlier = unwrapped.merged(root.snapshot.failed_after if root else {}, as_try.unwrapped if as_try else {})
+        is_repeated = mark in self.answered_with or turn <= earlier.get(mark, -1)
         if is_repeated and not unwrapped.tools_in([mark]) and await unwrapped.not_allowed(connection, [mark]):
             return False
         await unwrapped.note(connection, root_of(run.id), {mark: turn})

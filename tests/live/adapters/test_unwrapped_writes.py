@@ -159,6 +159,24 @@ def test_a_finished_block_does_not_send_the_request_again(book, office):
 
 
 @pytest.mark.parametrize("route", ["agent", "block"])
+def test_code_that_has_raised_after_its_request_does_not_send_it_again(book, office, route):
+    def write(text):
+        office.write(text)
+        raise FileNotFoundError("no template")
+
+    def cell():
+        if route == "agent":
+            return answer(book, write)
+        with journaled("letter", book=book):
+            return write("Write.")
+
+    for reason in ("no template", "was not sent"):
+        with pytest.raises((FileNotFoundError, RunHalted, UsageError), match=reason):
+            cell()
+    assert office.letters == 1
+
+
+@pytest.mark.parametrize("route", ["agent", "block"])
 def test_the_original_of_a_wrapped_tool_does_not_run_again(book, office, route):
     def send():
         office.letters += 1
@@ -176,9 +194,27 @@ def test_the_original_of_a_wrapped_tool_does_not_run_again(book, office, route):
     for text in ("Write.", "Write kindly."):
         with pytest.raises(UsageError, match="`send` without its wrapper"):
             cell(text, [send])
+    if route == "agent":
+        with pytest.raises(UsageError, match="After that edit"):
+            cell("Write.", [send], reread=True)
     assert office.letters == 1
     if route == "block":
         assert cell("Write.", wrapper, reread=True) == cell("Write.", wrapper) == "Done."
+
+
+def test_a_tool_that_the_users_own_code_answers_can_be_declared(book, office):
+    def send():
+        return "sent"
+
+    def start(**options):
+        agent = FunctionAgent(lambda text: office.ask(text, [send]), name="clerk", **options)
+        return book.start(agent, "Write.", cell="letter").wait()
+
+    wrapper = journaled_tools([send])
+    start()
+    with pytest.raises(AnswerInDoubt, match="ignore_tools="):
+        start()
+    assert (start(ignore_tools=["send"]), len(wrapper)) == ("Done.", 1)
 
 
 @pytest.mark.parametrize("host", ["https://example.com", "example.com:443", "", None])

@@ -7,7 +7,7 @@ from support.planned_agents import log, logged, planned_agent, planned_pydantic_
 from support.processes import wait_until
 
 import agentbook
-from agentbook import AnswerInDoubt, ConfigError, tool
+from agentbook import AnswerInDoubt, ConfigError, UsageError, tool
 from agentbook.base.ids import CELL_REQUEST
 from agentbook.book.tries import CurrentCode, TryMessage, next_try
 
@@ -103,6 +103,17 @@ def test_an_earlier_handle_gives_no_answer_while_the_question_is_open(book):
         assert run.wait() == "1200; sent Ada"
 
 
+def test_a_later_message_that_has_read_the_new_result_does_not_explain_it(book):
+    agent = planned_agent("read sales", "mail $", read=total)
+    run = book.start(agent, "go", cell="report", conversation=True)
+    run.wait()
+    Shop.total = 1600
+    run.follow_up("more", request_id=f"{CELL_REQUEST}1")
+    run.wait()
+    with pytest.raises(AnswerInDoubt, match="'1200' → '1600'"):
+        started(book, agent, conversation=True)
+
+
 def test_a_decision_outlasts_a_try_that_copies_its_answer(book):
     agent = planned_agent("read sales", "mail $", read=total)
     run = book.start(agent, "go", cell="report", conversation=True)
@@ -150,7 +161,14 @@ def test_a_process_that_cannot_read_again_asks_unless_nothing_would_be_read(book
             assert client.start(cached, "go", cell="cached").wait() == "1200"
 
 
+def test_keep_refuses_another_input(book):
+    agent = planned_agent("read $", read=total)
+    started(book, agent)
+    with pytest.raises(UsageError, match="Remove keep=True"):
+        book.start(agent, "another", cell="report", keep=True)
+
+
 @pytest.mark.parametrize("options", [{"run_id": "report"}, {"cell": "report", "reread": True}])
 def test_keep_needs_a_cell_and_excludes_reread(book, options):
-    with pytest.raises(ConfigError, match="keep=True needs cell="):
+    with pytest.raises(ConfigError, match="keep=True needs cell=" if "run_id" in options else "not both"):
         book.start(planned_agent(), "go", keep=True, **options)
