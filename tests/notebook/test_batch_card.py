@@ -141,18 +141,18 @@ def test_without_the_extension_the_card_is_static_and_lists_an_adapters_tools(ke
 
 
 READS = """
-import itertools, threading
+import threading
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 
 class Shelf:
-    numbers = itertools.count()
+    cups = 0
     is_open = threading.Event()
 
 @tool(read_only=True)
 def stock() -> int:
     "Count the cups."
     Shelf.is_open.wait(DEADLINE)
-    return next(Shelf.numbers)
+    return Shelf.cups
 
 Shelf.is_open.set()
 counter = Agent("counter", model=ScriptedModel([ToolCall("stock", {}), "done"]), tools=[stock])
@@ -164,14 +164,16 @@ shelves = Dataset(name="shelves", cases=[Case(inputs=name) for name in "ab"])
 def test_the_card_says_whether_its_rows_have_read_again(kernel):
     kernel.execute(READS + "book.map(counter, ['a'], name='cups')\nbook.evaluate(counter, shelves, name='shelves')")
     cell = kernel.execute("rows = book.map(counter, ['a'], name='cups')")
-    assert "To read the data again, pass reread=True." in cell.card
+    assert "Ran again" not in cell.card
     assert not [output for output in cell.outputs if output.kind == "stream"]
     cell = kernel.execute("rows = book.map(counter, ['a'], name='cups', reread=True)")
     assert "Ran again because you asked to read again." in cell.card
 
     evaluate = "report = book.evaluate(counter, shelves, name='shelves')"
-    cell = kernel.begin(f"Shelf.is_open.clear()\nthreading.Timer(2, Shelf.is_open.set).start()\n{evaluate}").wait()
+    cell = kernel.begin(
+        f"Shelf.cups += 1\nShelf.is_open.clear()\nthreading.Timer(2, Shelf.is_open.set).start()\n{evaluate}"
+    ).wait()
     assert any("checking the recorded answers, 2 left" in told.get("head", "") for told in kernel.told(cell.batch))
     assert "Checking the recorded answer:" not in str(cell.displays)
     assert "Ran again because the result of `stock` changed." in cell.card
-    assert re.search("If `stock` .* ORDER BY.* cache=True", kernel.execute(evaluate).card)
+    assert re.search("If `stock` .* ORDER BY.* cache=True", kernel.execute(f"Shelf.cups += 1\n{evaluate}").card)

@@ -286,6 +286,7 @@ def test_no_credential_is_stored_and_rotating_them_sends_nothing(book, provider,
         query = {name: new_key() for name in ("key", "api_key", "access_token")}
         post(provider.url + CHAT, {**HELLO, "api_key": new_key()}, headers=headers, params=query)
 
+    book.allow_host("127.0.0.1")
     provider.routes["/login"] = lambda _: {"token": new_key()}
     provider.routes["/token"] = lambda _: (403, {})
     provider.say(Answer(FINAL))
