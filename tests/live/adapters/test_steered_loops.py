@@ -249,18 +249,23 @@ def test_an_unknown_outcome_in_a_callback_halts_the_conversation_and_does_not_en
     assert (run.wait(), rows) == ("OK", ["row"])
 
 
-def test_an_earlier_answer_of_a_failed_conversation_says_that_it_was_not_checked(book, desk):
+def test_an_earlier_answer_of_a_failed_conversation_asks_instead_of_starting_a_try(book, desk):
+    desk.signature = "Ada"
+
     def support(message, history):
         history.append(desk.judge(message))
         if len(history) > 1:
             raise agentbook.Failure("closed")
+        return desk.signature
 
     agent = FunctionAgent(support)
     run = book.start(agent, ASK, cell="r", conversation=True)
     run.wait()
     run.follow_up("Thanks.", request_id=f"{CELL_REQUEST}thanks")
     wait_until(lambda: run.status == "failed")
-    with pytest.warns(AgentbookWarning, match="ended without answering a later message"):
+    assert book.start(agent, ASK, cell="r", conversation=True).id == "r"
+    desk.signature = "Bob"
+    with pytest.raises(agentbook.AnswerInDoubt, match="would replace the later message"):
         book.start(agent, ASK, cell="r", conversation=True)
 
 
