@@ -170,6 +170,7 @@ class Calls:
             "trust": book.trust,
             "purge": lambda: book.purge(run.id),
             "prune": lambda: book.prune(60),
+            "allow_host": lambda: book.allow_host("example.com"),
             "effects": book.effects,
             "release": lambda: book.release("key"),
             "resolve_key": lambda: book.resolve_key("key", value=1),
