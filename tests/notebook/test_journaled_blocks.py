@@ -128,12 +128,13 @@ def test_without_the_extension_the_card_is_static(kernel, run):
 @pytest.mark.rule("a-finished-block-reads-again")
 def test_a_finished_block_reads_again_even_if_a_program_executes_the_notebook(kernel, run):
     kernel.execute(
+        "import collections\nprices = collections.UserDict()\n"
         "def price(): return prices[0]\ndef search(): return prices[0]\nfrom agentbook import journaled_tools\n"
         "price, search = journaled_tools([price, search], read_only=['price', 'search'], cache=['search'])"
     )
 
     def output(price, *, allow_stdin):
-        code = f"prices = ['{price}']\nwith journaled({run!r}): print(ask(price() + search()))"
+        code = f"prices[0] = '{price}'\nwith journaled({run!r}): print(ask(price() + search()))"
         return kernel.begin(code, allow_stdin=allow_stdin).wait().text
 
     assert output("a", allow_stdin=True).startswith("AA\n")

@@ -167,14 +167,6 @@ def test_the_next_cell_recovers_a_try_that_has_crashed_before_its_edited_message
     assert cell(3, "%followup early --wait four").answer == "one+two+THREE+four"
 
 
-def test_run_all_puts_a_skipped_cells_message_in_its_place(kernel, cell):
-    cells = ["%%turn talker --wait -o run\none", "%followup --wait two", "%followup --wait three"]
-    for first, numbers in (("one", (0,)), ("ONE", (0, 2)), ("ONE", (0, 1, 2))):
-        for number in numbers:
-            cell(number, cells[number].replace("one", first))
-    assert heard(kernel) == "ONE+two+three"
-
-
 def test_under_nbclient_an_edited_cell_is_known_by_its_place(kernel, setup_cell):
     for first, second in (("one", "two"), ("one", "TWO"), ("ONE", "TWO")):
         kernel.stop()

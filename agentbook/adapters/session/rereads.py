@@ -19,12 +19,12 @@ from agentbook.base.optional_libraries import ipython_shell
 from agentbook.book.runtime.front_end import KernelCell, front_end_of_caller
 from agentbook.book.waiting.enclosing_runs import enclosing_run
 from agentbook.cell_identity.marimo_cells import marimo_mode
-from agentbook.cell_identity.origin import why_no_check
+from agentbook.cell_identity.origin import is_unattended, why_no_check
 from agentbook.durable.calls.rereads import OWN_EFFECT, DifferentRead, doubts_about
 from agentbook.durable.journal.tool_results import error_info
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
-from agentbook.models.model import is_replaying
+from agentbook.models.model import is_recording, is_replaying
 from agentbook.reuse import reviews
 from agentbook.reuse.forks import fork_of
 
@@ -33,6 +33,8 @@ def in_interactive_cell() -> bool:
     """Return True if the caller is a cell that a user has run while editing, and is not part of another run."""
     if within_run() is not None or enclosing_run() is not None or why_no_check():
         return False
+    if is_unattended() and is_recording():
+        return False  # a replay of the recording does not read again, and must give the same outputs
     front_end = front_end_of_caller()
     if isinstance(front_end, KernelCell):
         return front_end.is_running

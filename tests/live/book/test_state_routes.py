@@ -32,6 +32,8 @@ def test_each_row_has_its_own_state_and_the_values_are_stored_once(book):
     log.clear()
 
     assert list(rows("old")["run"]) == list(first["run"])
+    assert "request" not in log
+    log.clear()
     assert set(rows("new", keep_old=True)["changed"]) == {"variable notes"}
     assert log == []
 

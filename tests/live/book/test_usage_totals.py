@@ -72,7 +72,8 @@ def test_all_readers_agree_on_the_usage_of_a_run_and_of_its_fork(book):
     fork = copy_of(run)
 
     totals = totals_of(book, run)
-    totals["batch"] = tuple(book.map(boss, ["a letter"], name="letters").iloc[0][["tokens", "cost"]])
+    with pytest.warns(AgentbookWarning, match="`shorten` did not run again"):
+        totals["batch"] = tuple(book.map(boss, ["a letter"], name="letters").iloc[0][["tokens", "cost"]])
     metrics = book.core.service.call(MetricsReader(book.core.connection).read)
     totals["metrics"] = sum(metrics[TOKENS].values()), sum(metrics[COST].values())
     assert totals == dict.fromkeys(totals, (423, 1.5))
