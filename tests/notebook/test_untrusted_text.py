@@ -37,7 +37,7 @@ from agentbook import ModelReply, RunHalted, workflow
 from agentbook.base.state.values import StoredValue
 from agentbook.crashlab.trials import CallsByName, Exploration, Trial
 from agentbook.crashlab.tutorial import fence
-from agentbook.durable.calls.rereads import Checked
+from agentbook.durable.calls.rereads import AnswerDoubt, Checked
 from agentbook.notebook.widgets import RunCard
 
 
@@ -155,7 +155,7 @@ VIEWS = [
     ("", "display(forgery, forgery.chat)", [SNAPSHOT, PANELS[1], SLIDER]),
     ("RecordedState", "display(kept.state, forgery.state)", []),
     ("RunCard", "RunCard(asking)", [SNAPSHOT, *TABS]),
-    ("", "RunCard(done, checked=Checked((EVIL,), {EVIL: 'fails'}, {EVIL: 'safe'}, EVIL))", [SNAPSHOT]),
+    ("", "RunCard(done, checked=Checked((EVIL,), [AnswerDoubt(text=EVIL)], {EVIL: 'safe'}, EVIL))", [SNAPSHOT]),
     ("", "display(coding, coding.chat)", [SNAPSHOT]),
     ("", "second_try('held', approved=False)", [SNAPSHOT]),
     ("", "second_try('approved', approved=True)", [SNAPSHOT]),
