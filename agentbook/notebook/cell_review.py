@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from dataclasses import replace
 
 from agentbook.base import system
-from agentbook.base.errors import AnswerInDoubt
+from agentbook.base.errors import AnswerInDoubt, UsageError
 from agentbook.base.ids import OPENING
 from agentbook.book import Run
 from agentbook.book.run import snapshot_of
@@ -22,6 +22,7 @@ from agentbook.notebook.widgets import RunCard, find_card
 from agentbook.reuse import reviews
 
 _CARD_SECONDS = 5.0  # for the card to load and reply. A card that is later can still take the decision.
+_START_SECONDS = 60.0
 _TICK_SECONDS = 0.1
 
 _OPTIONS = reviews.HowToDecide("run the cell with --keep", "run it with --reread once")
@@ -43,7 +44,8 @@ async def decided_in_card(card: RunCard) -> tuple[RunCard, Future[None]]:
     """Show a card that asks, and wait for the decision. Return the card after that, and the result of `RunCard.show`.
 
     Raises:
-        AnswerInDoubt: Nobody can click, or no click would give the cell an answer.
+        AnswerInDoubt: The card takes no clicks, or no click would give the cell an answer.
+        UsageError: The user has pressed Update, and no try has started.
     """
     run = card.run
     message = card.message or OPENING
@@ -55,10 +57,22 @@ async def decided_in_card(card: RunCard) -> tuple[RunCard, Future[None]]:
             raise _refusal(card)
         if not reviews.wants_update(snapshot_of(run), message):
             return replace(card, asked=()), shown
-        while (newest := await asyncio.to_thread(newest_of, run)).id == run.id:  # noqa: ASYNC110 - any process
-            await asyncio.sleep(_TICK_SECONDS)
+        newest = await _next_try(run)
     conversations.follow_try(newest)
     return replace(card, run=newest, found="new", checked=None, asked=()), shown
+
+
+async def _next_try(run: Run) -> Run:
+    """Wait for the try that Update starts. Its start may fail after the question has been closed."""
+    deadline = time.monotonic() + _START_SECONDS
+    while time.monotonic() < deadline:
+        newest = await asyncio.to_thread(newest_of, run)
+        if newest.id != run.id:
+            return newest
+        await asyncio.sleep(_TICK_SECONDS)
+    raise UsageError(
+        f"The update of run {run.id} has not started. Check its card for an error, and run the cell again."
+    )
 
 
 async def _is_decided(run: Run, message: str) -> bool:

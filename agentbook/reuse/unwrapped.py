@@ -53,7 +53,7 @@ async def note_failure(connection: Connection, run: str) -> None:
 
 
 async def forget_tools(connection: Connection, run: str) -> None:
-    """Remove the marks of tools from a block whose code the user has mended."""
+    """Remove the marks of tools from a block whose code the user has fixed."""
 
     def without_tools(snapshot: RunSnapshot) -> RunSnapshot:
         hosts = {mark: turn for mark, turn in snapshot.unwrapped.items() if mark.startswith(_HOST)}

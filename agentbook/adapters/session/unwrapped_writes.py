@@ -63,11 +63,14 @@ class UnwrappedWrites:
             checking.unwrapped[mark] = turn
             return False
         connection = run.journal.writer.connection
-        root = await storage.load(connection, root_of(run.id))
-        as_try = root and root.snapshot.as_try
-        if as_try is None and self._steps.block is None:
+        current = await storage.load(connection, root_of(run.id))
+        if current is None:
+            return True
+        root = current.snapshot
+        if root.as_try is None and self._steps.block is None:
             return True  # only recovery runs this code again
-        earlier = unwrapped.merged(root.snapshot.failed_after if root else {}, as_try.unwrapped if as_try else {})
+        of_earlier_tries = root.as_try.unwrapped if root.as_try else {}
+        earlier = unwrapped.merged(root.failed_after, of_earlier_tries)
         is_repeated = mark in self.answered_with or turn <= earlier.get(mark, -1)
         if is_repeated and not unwrapped.tools_in([mark]) and await unwrapped.not_allowed(connection, [mark]):
             return False

@@ -173,7 +173,7 @@ def test_the_line_on_reads_is_short_and_inert_whatever_the_names_and_errors():
 
     line = reads_line(checked, is_recorded=True)
 
-    assert len(line.text) < 2000
+    assert len(line.text) < 1500
     assert "48 more differences" in line.text
     assert "and 47 more returned the same" in line.text
     assert [raw for raw in ("<b>", "<i>", "\x1b", "\n") if raw in line.html] == []

@@ -109,7 +109,8 @@ def test_a_run_with_an_unresolved_call_is_purged_by_its_id(book):
 def test_an_unknown_outcome_is_kept_without_its_mark(book):
     lose_refund(book, "agent", times_out)
     wait_until(lambda: book.core.service.call(book.core.engine.repair._is_end_published, stored(book)["r"]))
-    book.core.call(storage.change, "r", lambda run: run.model_copy(update={"unknown_steps": False}))
+    book.core.call(storage.amend, "r", lambda run: run.model_copy(update={"unknown_steps": False}))
+    assert not stored(book)["r"].unknown_steps
     assert left_after_a_year(book) == {"r"}
 
 
