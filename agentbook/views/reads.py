@@ -34,7 +34,8 @@ class Buttons:
 def buttons_for(doubts: Sequence[AnswerDoubt]) -> Buttons:
     hosts = dict.fromkeys(doubt.host for doubt in doubts if doubt.host)
     is_compared = all(doubt.token for doubt in doubts)
-    return Buttons(is_compared, is_compared, f"Allow {listed(hosts, '')}" if hosts else "")
+    can_update = is_compared and not any(doubt.is_final for doubt in doubts)
+    return Buttons(is_compared, can_update, f"Allow {listed(hosts, '')}" if hosts else "")
 
 
 def question_line(doubts: Sequence[AnswerDoubt], subject: str = "This answer") -> ReadsLine:
