@@ -100,8 +100,9 @@ def detached_context() -> Context:
     running = running_fork()
     if running is not None:
         context.run(ForkScope(*running).enter)
-    if Checking.innermost() is not None:
-        context.run(Checking().enter)
+    checking = Checking.innermost()
+    if checking is not None:
+        context.run(checking.enter)
     return context
 
 

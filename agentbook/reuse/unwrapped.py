@@ -1,7 +1,7 @@
 """The writes that a run's code has made outside any tool, and that running it again would repeat.
 
-A snapshot names each by a *mark*: the host of a request, or a tool whose unwrapped function has run. It stores nothing
-of the request, which may hold a token (internals/any-library.md, Unwrapped writes).
+A snapshot names each by a *mark*: the host of a request, or a tool whose original an earlier version has let
+run. It stores nothing of the request, which may hold a token (internals/any-library.md, Unwrapped writes).
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from collections.abc import Iterable, Mapping
 from agentbook.base.errors import ConfigError
 from agentbook.durable.calls.rereads import AnswerDoubt
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client import streams
 from agentbook.jetstream.client.connection import Connection
 
@@ -34,10 +33,6 @@ def tool_mark(tool: str) -> str:
     return _TOOL + tool
 
 
-def tools_in(marks: Iterable[str]) -> list[str]:
-    return [mark.removeprefix(_TOOL) for mark in marks if mark.startswith(_TOOL)]
-
-
 def merged(marks: Mapping[str, int], more: Mapping[str, int]) -> dict[str, int]:
     return {mark: max(marks.get(mark, 0), more.get(mark, 0)) for mark in (*marks, *more)}
 
@@ -45,21 +40,6 @@ def merged(marks: Mapping[str, int], more: Mapping[str, int]) -> dict[str, int]:
 async def note(connection: Connection, run: str, marks: Mapping[str, int]) -> None:
     """Add marks to a run, each with the turn of its write."""
     await storage.amend(connection, run, lambda it: it.model_copy(update={"unwrapped": merged(it.unwrapped, marks)}))
-
-
-async def note_failure(connection: Connection, run: str) -> None:
-    """Note that an execution has raised an error after the run's writes. Unlike a crash, that may happen each time."""
-    await storage.amend(connection, run, lambda it: it.model_copy(update={"failed_after": it.unwrapped}))
-
-
-async def forget_tools(connection: Connection, run: str) -> None:
-    """Remove the marks of tools from a block whose code the user has fixed."""
-
-    def without_tools(snapshot: RunSnapshot) -> RunSnapshot:
-        hosts = {mark: turn for mark, turn in snapshot.unwrapped.items() if mark.startswith(_HOST)}
-        return snapshot.model_copy(update={"unwrapped": hosts})
-
-    await storage.amend(connection, run, without_tools)
 
 
 async def allow_host(connection: Connection, host: str, *, allowed: bool = True) -> None:
@@ -89,11 +69,8 @@ def doubt_about(mark: str) -> AnswerDoubt:
     if mark.startswith(_TOOL):
         tool = mark.removeprefix(_TOOL)
         return AnswerDoubt(
-            text=f"The loop has answered `{tool}` without its wrapper, so running the loop again may repeat that call.",
-            advice=(
-                "Give the loop the function that journaled_tools returns, instead of the original. If your own code "
-                "answers such calls, name the tool in ignore_tools=."
-            ),
+            text=f"The code has called `{tool}` without its wrapper, and checking the answer would call it again.",
+            advice="Use the copy that journaled_tools has returned, and then update the answer.",
             tool=tool,
         )
     host = mark.removeprefix(_HOST)

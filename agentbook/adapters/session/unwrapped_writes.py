@@ -1,78 +1,105 @@
-"""Keeps finished work that runs again from repeating a write that no tool wraps (internals/any-library.md)."""
+"""Keeps code that runs again from repeating a write that no tool wraps (internals/any-library.md)."""
 
 from __future__ import annotations
 
+import asyncio
+
 from agentbook.adapters.session.steps import SessionSteps
+from agentbook.base import codec
 from agentbook.base.errors import UsageError
 from agentbook.base.ids import root_of
 from agentbook.durable.calls.rereads import Checking
+from agentbook.durable.journal.block_steps import UNWRAPPED
+from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.runs import storage
 from agentbook.reuse import unwrapped
+from agentbook.reuse.scratch_book import ScratchBook
 
 
 class UnwrappedWrites:
-    """Marks a session's run before each such write, and refuses those that an earlier answer has made.
-
-    Attributes:
-        answered_with: for a block that has answered before, the marks that its run had when the block was entered.
-    """
+    """Records each host before a session's first such request to it, and refuses the hosts of earlier executions."""
 
     def __init__(self, steps: SessionSteps) -> None:
-        self.answered_with: frozenset[str] = frozenset()
         self._steps = steps
         self._checking = Checking.innermost()
-        self._noted: set[str] = set()
+        self._admitted: set[str] = set()
+        self._admitting = asyncio.Lock()
 
     async def admit_request(self, method: str, host: str, work: object) -> None:
         """Return if a request that is not journaled may be sent. The caller has no `work` to do.
 
         Raises:
-            UsageError: The request would be a repetition, and the user has not allowed its host.
+            UsageError: The request may be a repetition, and the user has not allowed its host.
         """
         del work
         mark = unwrapped.host_mark(host)
-        if mark in self._noted:
-            return
-        if not await self._steps.on_run_loop(self._admit, mark):
-            raise UsageError(
-                f"A {method} request to {host} was not sent, because an earlier execution has sent one outside any "
-                f"tool. {unwrapped.HOW_TO_WRAP} {unwrapped.how_to_allow(host)}"
+        async with self._admitting:
+            if mark in self._admitted:
+                return
+            was_sent = mark in self._of_earlier_executions()
+            is_allowed = await self._steps.on_run_loop(self._is_allowed, mark)
+            if await self._steps.on_run_loop(self._is_refused, mark, was_sent=was_sent, is_allowed=is_allowed):
+                raise UsageError(
+                    f"A {method} request to {host} was not sent, because no tool wraps it, and an earlier execution "
+                    f"may have sent it. {_advice(host)}"
+                )
+            self._admitted.add(mark)
+            if was_sent or not self._is_in_memory:
+                await self._steps.record(f"{UNWRAPPED}{codec.digest(mark)[:8]}", mark)
+        if not is_allowed:
+            warn(
+                f"A {method} request to {host} is not journaled, so this code cannot run again, or recover from a "
+                f"crash. {_advice(host)}"
             )
-        self._noted.add(mark)
 
-    async def note_bypass(self, tool: str) -> None:
-        """Note that the loop has probably run the original of a wrapped tool."""
-        mark = unwrapped.tool_mark(tool)
-        if mark not in self._noted:
-            await self._steps.on_run_loop(self._admit, mark)
-            self._noted.add(mark)
+    def note_original(self, tool: str) -> None:
+        """Let a check know that the recorded execution has run the original of a wrapped tool."""
+        if self._checking is not None:
+            self._checking.unwrapped[unwrapped.tool_mark(tool)] = self._steps.run.place.iteration
 
-    async def note_failure(self) -> None:
-        """Note that the loop has raised an error, so that running it again does not repeat its requests."""
-        if self._noted and self._checking is None:
-            run = self._steps.run
-            await self._steps.on_run_loop(unwrapped.note_failure, run.journal.writer.connection, root_of(run.id))
+    async def may_be_repeated(self) -> bool:
+        """Return True if a new call may repeat an earlier execution's request, whose function is wrapped now."""
+        if self._is_in_memory:
+            return False
+        marks = self._of_earlier_executions()
+        return not all([await self._steps.on_run_loop(self._is_allowed, mark) for mark in marks])
 
-    async def _admit(self, mark: str) -> bool:
+    @property
+    def _is_in_memory(self) -> bool:
+        return isinstance(self._steps.run.journal.writer.connection, ScratchBook)
+
+    def _of_earlier_executions(self) -> set[str]:
+        prefix = self._steps.names.scope + UNWRAPPED
+        steps = list(self._steps.run.facts.steps.items())
+        recorded = {str(step.value.value) for name, step in steps if step.value and name.startswith(prefix)}
+        return recorded - self._admitted
+
+    async def _is_allowed(self, mark: str) -> bool:
+        if self._checking is not None:
+            book = self._checking.book
+        else:
+            book = None if self._is_in_memory else self._steps.run.journal.writer.connection
+        return book is not None and not await unwrapped.not_allowed(book, [mark])
+
+    async def _is_refused(self, mark: str, *, was_sent: bool, is_allowed: bool) -> bool:
+        """Decide about a request, and mark a try that sends it."""
         run = self._steps.run
         turn = run.place.iteration
-        checking = self._checking
-        if checking is not None:
-            if checking.book is not None and not await unwrapped.not_allowed(checking.book, [mark]):
-                return True
-            checking.unwrapped[mark] = turn
-            return False
-        connection = run.journal.writer.connection
-        current = await storage.load(connection, root_of(run.id))
-        if current is None:
+        if self._checking is not None and not is_allowed:
+            self._checking.unwrapped[mark] = turn
             return True
-        root = current.snapshot
-        if root.as_try is None and self._steps.block is None:
-            return True  # only recovery runs this code again
-        of_earlier_tries = root.as_try.unwrapped if root.as_try else {}
-        earlier = unwrapped.merged(root.failed_after, of_earlier_tries)
-        is_repeated = mark in self.answered_with or turn <= earlier.get(mark, -1)
-        if is_repeated and not unwrapped.tools_in([mark]) and await unwrapped.not_allowed(connection, [mark]):
+        connection = run.journal.writer.connection
+        current = None if self._is_in_memory else await storage.load(connection, root_of(run.id))
+        if current is None:
             return False
-        await unwrapped.note(connection, root_of(run.id), {mark: turn})
-        return True
+        root = current.snapshot
+        if root.as_try is None:
+            return not is_allowed and (was_sent or root.fork is not None)
+        if not is_allowed and (was_sent or turn <= root.as_try.unwrapped.get(mark, -1)):
+            return True
+        await unwrapped.note(connection, root.run, {mark: turn})
+        return False
+
+
+def _advice(host: str) -> str:
+    return f"{unwrapped.HOW_TO_WRAP} {unwrapped.how_to_allow(host)}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Literal, Protocol, cast
@@ -101,11 +101,6 @@ class BaseAgent(Declared):
         """The names of the tools that are known before a run, with those of its sub-agents."""
         of_sub_agents = (tool.agent.tool_names for tool in self.tools if isinstance(tool, SubAgent))
         return set(self.toolbox).union(*of_sub_agents)
-
-    @property
-    def ignored_tools(self) -> Collection[str]:
-        """The tools that its loop may answer without the journal, as the user has declared."""
-        return ()
 
     @property
     def result_form(self) -> str | None:

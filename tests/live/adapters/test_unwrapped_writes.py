@@ -2,22 +2,33 @@
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import httpx2 as httpx
 import pytest
 from support.library_loops import Setup, openai_loop
+from support.processes import wait_until
 from support.providers.script import Answer, Call
 from support.providers.server import ModelServer
 
 import agentbook
-from agentbook import AnswerInDoubt, ConfigError, FunctionAgent, RunHalted, UsageError, journaled, journaled_tools
+from agentbook import (
+    AgentbookError,
+    AnswerInDoubt,
+    ConfigError,
+    FunctionAgent,
+    RunHalted,
+    UsageError,
+    journaled,
+    journaled_tools,
+)
 from agentbook.base.ids import CELL_REQUEST
 from agentbook.durable.runs import storage
 
 pytestmark = [
     pytest.mark.rule("no-unwrapped-write-is-repeated"),
-    pytest.mark.filterwarnings("ignore:A POST request to", "ignore:The model received a result"),
+    pytest.mark.filterwarnings("ignore:A POST request to"),
 ]
 
 
@@ -176,45 +187,144 @@ def test_code_that_has_raised_after_its_request_does_not_send_it_again(book, off
     assert office.letters == 1
 
 
-@pytest.mark.parametrize("route", ["agent", "block"])
-def test_the_original_of_a_wrapped_tool_does_not_run_again(book, office, route):
+def test_recovery_does_not_send_the_request_again(book, office):
+    def write(text):
+        office.post()
+        return office.ask(text, journaled_tools([sign], approve=["sign"]))
+
+    def sign():
+        return "signed"
+
+    agent = FunctionAgent(write, name="clerk")
+    with agentbook.open(settings=book.settings) as first:
+        (approval,) = first.start(agent, "Write.", run_id="letter").pending(600)
+    run = book.start(agent, "Write.", run_id="letter")
+    run.approve(approval.subject)
+    with pytest.raises(RunHalted, match="was not sent"):
+        run.wait(until="pause")
+    assert office.letters == 1
+    book.allow_host("127.0.0.1")
+    run.resume()
+    assert (run.wait(), office.letters) == ("Done.", 2)
+
+
+def test_each_agent_of_a_workflow_sends_its_own_request(book, office):
+    @agentbook.workflow()
+    async def letters(run, _):
+        return [await run.agent(name, FunctionAgent(office.write, name="clerk"), name) for name in ("Ada", "Bob")]
+
+    assert (book.start(letters).wait(until="pause"), office.letters) == (["Done.", "Done."], 2)
+
+
+def test_a_fork_does_not_send_the_request_again(book, office):
+    run = book.start(FunctionAgent(office.write, name="clerk"), "Write.")
+    run.wait()
+    with pytest.raises(RunHalted, match="was not sent"):
+        run.fork(at="1.0").wait(until="pause")
+    assert office.letters == 1
+
+
+def test_a_block_asks_before_the_request_once_it_is_wrapped(book, office):
+    def send():
+        office.post()
+
+    def cell(send):
+        with journaled("letter", book=book):
+            office.ask("Write.")
+            send()
+
+    cell(send)
+    with ThreadPoolExecutor() as pool:
+        again = pool.submit(cell, *journaled_tools([send]))
+        wait_until(lambda: again.done() or book.pending())
+        (approval,) = book.pending()
+        assert ("outside any tool" in approval.prompt, office.letters) == (True, 1)
+        book.get("letter").approve(approval.subject)
+        again.result()
+    assert office.letters == 2
+
+
+@pytest.mark.parametrize("caller", ["model", "own code", "async code"])
+@pytest.mark.parametrize("route", ["cell", "run", "block", "row"])
+def test_the_original_of_a_wrapped_tool_does_not_start(book, office, route, caller):
     def send():
         office.letters += 1
         return "sent"
 
-    wrapper = journaled_tools([send])
+    async def asend():
+        return send()
 
-    def cell(text, tools, **options):
-        if route == "agent":
-            return answer(book, lambda text: office.ask(text, tools), text, **options)
-        with journaled("letter", book=book, **options):
-            return office.ask(text, tools)
+    def write(text, tool):
+        if caller == "model":
+            return office.ask(text, [tool])
+        reply = office.ask(text)
+        asyncio.run(tool()) if caller == "async code" else tool()
+        return reply
 
-    cell("Write.", [send])
-    for text in ("Write.", "Write kindly."):
-        with pytest.raises(UsageError, match="`send` without its wrapper"):
-            cell(text, [send])
-    if route == "agent":
-        with pytest.raises(UsageError, match="After that edit"):
-            cell("Write.", [send], reread=True)
-    assert office.letters == 1
-    if route == "block":
-        assert cell("Write.", wrapper, reread=True) == cell("Write.", wrapper) == "Done."
+    def cell(tool):
+        agent = FunctionAgent(lambda text: write(text, tool), name="clerk")
+        if route == "block":
+            with journaled("letter", book=book):
+                return write("Write.", tool)
+        if route == "row":
+            [row] = book.map(agent, ["Write."], name="letters").itertuples()
+            if row.status != "completed":
+                raise UsageError(row.error)
+            return row.output
+        return book.start(agent, "Write.", **{"cell" if route == "cell" else "run_id": "letter"}).wait(until="pause")
+
+    original = asend if caller == "async code" else send
+    [wrapper] = journaled_tools([original])
+    for _ in range(2):
+        with pytest.raises(AgentbookError, match="without its wrapper"):
+            cell(original)
+    assert office.letters == 0
+    assert (cell(wrapper), cell(wrapper), office.letters) == ("Done.", "Done.", 1)
 
 
-def test_a_tool_that_the_users_own_code_answers_can_be_declared(book, office):
+def test_only_the_wrapped_function_is_stopped_and_only_where_it_would_repeat(book, office):
+    class Desk:
+        def send(self):
+            return "sent"
+
+    def stamp_for(country):
+        def stamp():
+            return country
+
+        return stamp
+
+    def file():
+        return "filed"
+
+    def note():
+        return "noted"
+
+    desk, stamp = Desk(), stamp_for("DE")
+    wrappers = journaled_tools([desk.send, stamp, file, note], safe=["file"])
+    with journaled("others", book=book, ignore_tools=["note"]):
+        office.ask("Write.")
+        assert [Desk().send(), stamp_for("FR")(), file(), note()] == ["sent", "FR", "filed", "noted"]
+    for original, wrapper in zip((desk.send, stamp), wrappers, strict=False):
+        with pytest.raises(ConfigError, match="without its wrapper"), journaled("own", book=book):
+            original()
+        assert original() == wrapper()
+
+
+def test_an_original_that_an_earlier_version_has_run_does_not_run_again(book, office):
     def send():
+        office.letters += 1
         return "sent"
 
-    def start(**options):
-        agent = FunctionAgent(lambda text: office.ask(text, [send]), name="clerk", **options)
-        return book.start(agent, "Write.", cell="letter").wait()
+    def start(tool, ignored=(), **options):
+        agent = FunctionAgent(lambda text: office.ask(text, [tool]), name="clerk", ignore_tools=ignored)
+        return book.start(agent, "Write.", cell="letter", **options)
 
-    wrapper = journaled_tools([send])
-    start()
-    with pytest.raises(AnswerInDoubt, match="ignore_tools="):
-        start()
-    assert (start(ignore_tools=["send"]), len(wrapper)) == ("Done.", 1)
+    [wrapper] = journaled_tools([send])
+    start(send, ["send"]).wait()
+    with pytest.raises(AnswerInDoubt, match="`send` without its wrapper"):
+        start(send)
+    (approval,) = start(wrapper, reread=True).pending(600)
+    assert ("outside any tool" in approval.prompt, office.letters) == (True, 1)
 
 
 @pytest.mark.parametrize("host", ["https://example.com", "example.com:443", "", None])

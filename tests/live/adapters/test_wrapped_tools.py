@@ -62,11 +62,11 @@ def stale_notebook(server):
     return notebook, FunctionAgent(support)
 
 
-def test_a_batch_stops_at_the_first_result_that_bypassed_its_wrapper(book, server):
+def test_a_batch_stops_before_a_tool_that_was_defined_again(book, server):
     notebook, agent = stale_notebook(server)
     with pytest.warns(AgentbookWarning, match="skipped 2 of 3 rows, because a tool is not journaled"):
         table = book.map(agent, list("abc"), name="mails", limit=1)
-    assert notebook["mails"] == ["ada"]
+    assert notebook["mails"] == []
     assert "FunctionAgent(support, ignore_tools=['post'])" in table["error"][0]
 
 
@@ -106,6 +106,10 @@ def mail_agent(server, schema, *, unwrapped_calls=()):
         mails.append(to)
         return "sent"
 
+    def other_code(to):
+        mails.append(to)
+        return "sent"
+
     [wrapped] = journaled_tools([post])
     declared = {"name": "post", "parameters": schema}
 
@@ -113,7 +117,7 @@ def mail_agent(server, schema, *, unwrapped_calls=()):
         reply = ask(server, declared)
         messages = [HELLO, reply]
         for position, call in enumerate(reply.tool_calls):
-            function = post if position in unwrapped_calls else wrapped
+            function = other_code if position in unwrapped_calls else wrapped
             try:
                 result = function(**json.loads(call.function.arguments))
             except (TypeError, ValueError) as error:
