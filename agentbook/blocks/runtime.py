@@ -15,6 +15,7 @@ from agentbook.durable.calls import mismatches
 from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.holds import Hold
 from agentbook.durable.calls.named.agent_calls import halt_in
+from agentbook.durable.calls.named.changed_arguments import is_lost
 from agentbook.durable.calls.named.other_runs import NOT_RECORDED, Work, on_loop
 from agentbook.durable.calls.named.questions_and_sleeps import QuestionsAndSleeps, wake_instant
 from agentbook.durable.calls.named.saga import RollbackResult, Sagas
@@ -247,7 +248,7 @@ class BlockRuntime(WorkflowRuntime):
         if is_open and may_rerun:
             value = _replaceable_value(call, step)
         is_uncomparable = _has_only_objects(call)
-        if value is not None and is_uncomparable and _call_after(value, call, self.facts) is None:
+        if value is not None and (is_uncomparable or is_lost(value)) and _call_after(value, call, self.facts) is None:
             return call.with_metadata(replaces=value.seq)
         if value is not None and call.made_by is not None and call.made_by.changes(value.made_by, with_containers=True):
             return self._with_edit(call, value)

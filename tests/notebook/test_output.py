@@ -120,7 +120,8 @@ def test_a_server_that_dies_and_comes_back_is_in_no_cell(kernel):
 
 
 def test_a_warning_about_a_step_is_shown_in_the_cell(kernel):
-    cell = kernel.execute("async with book.run('fills') as filling: await filling.step('load', list.append, [], 1)")
+    fill = "await filling.step('load', bytearray.append, bytearray(), 1)"
+    cell = kernel.execute(f"async with book.run('fills') as filling: {fill}")
     assert "has changed one of its arguments" in cell.text
 
 

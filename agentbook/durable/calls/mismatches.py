@@ -47,6 +47,25 @@ def mismatch_of_edit(run: str, recorded: str, asked: str, later: str) -> StepMis
     return StepMismatch("\n".join(lines), recorded, asked)
 
 
+def mismatch_of_mutation(run: str, recorded: str, asked: str, *, has_ended: bool) -> StepMismatch:
+    """Build the error for a recorded step whose change of its arguments or its `self` cannot be repeated."""
+    lines = [
+        f"Step {asked!r} has changed an argument or its `self`, and a replay cannot repeat that change.",
+        "Let its function return the data instead. To execute a safe step again, give it another name.",
+    ]
+    return _keep_only(run, recorded, asked, lines, "To continue without the change", has_ended=has_ended)
+
+
+def _keep_only(run: str, recorded: str, asked: str, lines: list[str], keep: str, *, has_ended: bool) -> StepMismatch:
+    """Build the error for a recorded result that no override can replace. `keep` introduces the one that keeps it."""
+    advice = f"{keep}: {handle_code(run)}.override('renamed', {recorded!r}, {asked!r})"
+    if has_ended:
+        advice = f"The run has ended. For a new result: {handle_code(run)}.fork(at={recorded!r}). {NEW_ID_REPEATS}"
+    error = StepMismatch("\n".join([*lines, advice]), recorded, asked)
+    vars(error)["keep_only"] = True  # for `Mismatch.of`
+    return error
+
+
 def mismatch(
     run: str,
     recorded: str,

@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 INLINE_BYTES = 256 * 1024
 """Records larger than this, or than half of the server's message limit, spill values to the object store."""
 
-FIELDS = ("response", "sent", "output", "input", "state", "content", "value", "raised", "shown")
+FIELDS = ("response", "sent", "output", "input", "state", "content", "value", "raised", "shown", "mutated")
 """Record fields whose values can move to the object store. So can an interrupted call's partial output."""
 
 _INTERRUPTED = "interrupted"

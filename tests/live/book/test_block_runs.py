@@ -584,19 +584,6 @@ async def test_reusing_an_event_key_for_other_work_warns_and_does_not_run_it(boo
         assert await book.once("e", str.title, "ada") == first
 
 
-async def test_a_step_that_mutates_its_argument_is_reported(book):
-    def load(rows, database=None):
-        rows.append(1)
-
-    async with book.run("r") as run:
-        with pytest.warns(UserWarning, match="step 'a': load has changed one of its arguments.*return"):
-            await run.step("a", load, [])
-        with pytest.warns(UserWarning, match="step 'b'"):
-            await run.parallel(Task("b", load, rows=[], database=object()))
-        assert await run.step("c", lambda rows: load(rows) or rows, []) == [1]
-        assert await run.step("d", len, [1]) == 1
-
-
 async def test_using_an_object_of_the_callers_loop_gives_working_advice(book):
     loop = asyncio.get_running_loop()
 

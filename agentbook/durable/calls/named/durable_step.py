@@ -41,6 +41,7 @@ from agentbook.durable.calls.call_previews import RequestPreview
 from agentbook.durable.calls.effect_naming import Effect
 from agentbook.durable.calls.holds import Hold
 from agentbook.durable.calls.named import equal_steps
+from agentbook.durable.calls.named.changed_arguments import Given, Mutation
 from agentbook.durable.calls.named.safe_effects import KeyNotAdmitted
 from agentbook.durable.calls.named.step_functions import (
     Function,
@@ -48,9 +49,6 @@ from agentbook.durable.calls.named.step_functions import (
     StepCall,
     approval_request,
     edited,
-    fields_of_self,
-    has_changed_arguments,
-    is_argument,
     shown_arguments,
     tool_input,
 )
@@ -99,10 +97,10 @@ class DurableStep(DurableCall[StepOutcome]):
 
     _has_intent = False
     _is_gated_as_unsafe = False
+    _is_unrepeatable = False
     _copied_doubt: Doubt | None = None
     _copied_interruption: Interruption | None = None
     _output: CallOutput | None = None
-    _fields_before: dict[str, object] | None = None
 
     def __init__(self, steps: Steps, call: StepCall) -> None:
         self.call = call
@@ -517,15 +515,26 @@ class DurableStep(DurableCall[StepOutcome]):
         call = self.call
         if call.policy.replay == "unsafe":
             self.on_late = self._late_result_handler()
-        if call.mutable:
-            self._fields_before = fields_of_self(call)
+        if call.given is not None and not self.is_answered:
+            call.given.pass_to_function()
         previews = self._journal.services.previews
         if call.described is not None and call.role != "tool":
             with RequestPreview(previews if call.role == "model" else None, call.name):
                 return await self._call_in_span()
         with CallOutput(self.writer.redactor, previews, call.name, is_shown=self._services.shows_output) as output:
             self._output = output
-            return await self._call_in_span()
+            result = await self._call_in_span()
+        if call.given is not None and result.error is None and not self.is_answered:
+            output.report["mutated"] = self._mutation(call.given, result.value)
+        return result
+
+    def _mutation(self, given: Given, returned: object) -> Mutation:
+        others = (each.step.given for each in self._steps.in_flight.values() if each is not self._running)
+        mutation = given.mutation(returned, filter(None, others), self.writer.redactor)
+        self._is_unrepeatable = "lost" in mutation or "own_fields" in mutation
+        if mutation:
+            mutation["execution"] = f"{self.writer.place.run}#{execution_behind(self.call).earlier.upto}"
+        return mutation
 
     def _late_result_handler(self) -> OnLate:
         name = self.call.name
@@ -583,13 +592,10 @@ class DurableStep(DurableCall[StepOutcome]):
 
     async def record_value(self, value: object) -> StepOutcome:
         call = self.call
-        has_mutated = has_changed_arguments(call)
         outcome = await self._store_value(value)
         if call.described is not None:
             self._role_failpoint(call.described.role, tool="after_result", model="after_model")
-        if call.mutable and self._fields_before != fields_of_self(call):
-            has_mutated = True
-        if has_mutated and not is_argument(call, value):
+        if self._is_unrepeatable:
             self._warn_of_mutation()
         return outcome
 
@@ -643,8 +649,8 @@ class DurableStep(DurableCall[StepOutcome]):
         call = self.call
         execution_behind(call).warn(
             f"step {call.asked.removeprefix(self._services.prefix)!r}: {function_name(call.function)} has changed one "
-            "of its arguments or its `self`. Only the return value is recorded, so the change will be missing in a "
-            "replay after a crash. Return the data from the function instead: `data = await run.step(…)`"
+            "of its arguments or its `self` in a way that a replay cannot repeat, so the run would halt there after a "
+            "crash. Return the data from the function instead: `data = await run.step(…)`"
         )
 
     async def record_error(self, error: BaseException, result: FunctionResult) -> StepOutcome:

@@ -76,7 +76,7 @@ def _has_done_its_work(facts: Facts, step: NamedStep) -> bool:
 def _shared(result: StepValue | Resolution | None) -> Use:
     assert result is not None, "the first call has a result"
     if isinstance(result, StepValue):
-        return Use(codec.Encoded(result.value), source="equal")
+        return Use(codec.Encoded(result.value), source="equal", report={"mutated": result.mutated})
     if result.error is not None:
         return Use(error=ToolError(result.error.type, result.error.message), source="equal")
     return Use(codec.Encoded(result.value), source="equal", is_resolved=True)

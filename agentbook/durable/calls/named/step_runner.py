@@ -26,9 +26,11 @@ from agentbook.base.errors import (
 )
 from agentbook.base.ids import root_of, step_key
 from agentbook.base.notices import notify
+from agentbook.durable.calls import mismatches
 from agentbook.durable.calls.gate import Diverged
 from agentbook.durable.calls.holds import Hold, halt_for_other_run
 from agentbook.durable.calls.named import agent_calls, equal_steps, parallel, reruns, safe_effects
+from agentbook.durable.calls.named.changed_arguments import Restored
 from agentbook.durable.calls.named.durable_step import DurableStep
 from agentbook.durable.calls.named.parallel import Completed
 from agentbook.durable.calls.named.questions_and_sleeps import (
@@ -70,6 +72,7 @@ class StepRunner:
         "_main",
         "_pausing",
         "_place",
+        "_restored",
         "_services",
         "_steps",
         "_waits",
@@ -92,6 +95,7 @@ class StepRunner:
         self._services = steps.services
         self._place = steps.writer.place
         self._announced = _NO_NOTICES
+        self._restored: dict[int, Restored] = {}
 
     async def perform(self, call: StepCall) -> object:
         """Run an identified step, wait through any halt, and return its value or raise its error."""
@@ -202,6 +206,8 @@ class StepRunner:
                     record = self._steps.facts.steps[done.name].final_record
                     assert record is not None, "it has a value"
                     await execution_of(caller).receive(record.seq, record.at)
+                    if done.given and not done.given.is_settled:
+                        await self._restore_arguments(caller, calls, done.name)
                 yield Completed(done.asked.removeprefix(self._services.prefix), self._steps.value(done))
         except asyncio.CancelledError:
             missed = [call for call in calls if call.name not in yielded]
@@ -359,7 +365,36 @@ class StepRunner:
         if last.seq:
             keeps_waiting = self._delivers_results if shielded else None
             await execution.receive(last.seq, last.at, keeps_waiting)
+        if any(call.given and not call.given.is_settled for call in calls):
+            await self._restore_arguments(caller, calls)
         self._note_received(execution, calls, ends)
+
+    async def _restore_arguments(self, caller: CodeTask, calls: Sequence[StepCall], only: str | None = None) -> None:
+        """Repeat what the recorded steps of a group, or `only` one, have changed in their arguments, or else ask."""
+        facts = self._steps.facts
+        running = [each.step.given for each in self._steps.in_flight.values() if each.step.given]
+        executed = [call.given for call in calls if call.given and call.given.is_passed]
+        steps = ((call, facts.steps.get(call.name)) for call in calls if only in (None, call.name))
+        recorded = [(call, step.value) for call, step in steps if step and step.value and step.value.mutated]
+        # Newest first: of the steps that share a list, only the last one stores its changes.
+        for call, value in sorted(recorded, key=lambda each: -each[1].seq):
+            if call.given is None or call.given.is_settled:
+                continue
+            if not call.given.restore(value, self._restored, executed, running):
+                await self._ask_about_mutation(caller, calls, call, value.seq)
+
+    async def _ask_about_mutation(self, caller: CodeTask, calls: Sequence[StepCall], call: StepCall, seq: int) -> None:
+        """Halt until the user lets the code continue without a step's change. A rollback never waits."""
+        while self._services.undoing is None and not self._steps.facts.is_kept(call.asked, seq):
+            has_ended = self._checks.ended
+            mismatch = mismatches.mismatch_of_mutation(self._place.run, call.name, call.asked, has_ended=has_ended)
+            if has_ended:
+                raise mismatch  # the run can take no override, so no card offers one
+            try:
+                await self.refuse(mismatch, caller)
+            except StepMismatch:
+                take_back(calls, caller)
+                raise
 
     def _note_received(self, execution: CodeExecution, calls: Sequence[StepCall], ends: Sequence[StepOutcome]) -> None:
         for call in calls:

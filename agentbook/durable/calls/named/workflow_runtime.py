@@ -20,7 +20,7 @@ from agentbook.durable.calls.named.questions_and_sleeps import (
     QuestionsAndSleeps,
 )
 from agentbook.durable.calls.named.saga import Sagas
-from agentbook.durable.calls.named.step_functions import StepCall, Task, check_unique, step_call
+from agentbook.durable.calls.named.step_functions import StepCall, Task, check_unique, step_call, with_given
 from agentbook.durable.calls.named.step_matching import StepMatcher
 from agentbook.durable.calls.named.step_runner import StepRunner
 from agentbook.durable.calls.named.steps import Steps
@@ -201,7 +201,10 @@ class WorkflowRuntime:
             call = call._replace(saga=saga, is_event=is_event)
         if call.policy.replay == "unsafe":
             self.checks.not_inside("unsafe step", name)
-        return self.match(call, may_rerun=may_rerun)
+        call = self.match(call, may_rerun=may_rerun)
+        step = self.facts.steps.get(call.name)
+        is_plain_replay = step and step.value and not (step.value.mutated or "replaces" in call.metadata)
+        return call if is_plain_replay or is_event else with_given(call)
 
     def identify_tasks(self, tasks: Sequence[Task], *others: str) -> list[StepCall]:
         """Identify the steps of a group. `others` is the name under which its winner or order is recorded, if any."""
