@@ -116,18 +116,17 @@ async def check_rows(
 ) -> dict[str, CheckResult]:
     """Check the finished rows for which `changes` has no edit, and return the verdicts by run id.
 
-    A batch that recovers, or keeps its old rows, does not read again. It compares only requests and answers, and those
-    of the other rows only if the oldest or the newest differs.
+    A batch that keeps its old rows does not read again. It compares only requests and answers, and those of the other
+    rows only if the oldest or the newest differs.
     """
     tally = batch.tally
-    is_resumed = any(run.shown.status == "running" for run in runs)
-    reads = not (is_resumed or batch.options.keep_old or code.why_no_check)
+    reads = not (batch.options.keep_old or code.why_no_check)
     finished = sorted((run for run in runs if run.status == "completed"), key=lambda run: run.created)
     unedited = [run for run in finished if not changes[run.run]]
     if batch.options.keep_old:
         await for_each(finished, _WRITERS, lambda run: reviews.keep_open(core.connection, run, OPENING))
     elif unedited and not reads and _may_read(code.agent):
-        tally.reuse.append("Finished rows keep their recorded reads in this call. The next one reads their data again.")
+        tally.reuse.append(f"Finished rows keep their recorded reads, because {code.why_no_check}.")
 
     checks = _RowChecks(core, batch, code, reads=reads)
     # After `keep_old` or an interrupt, the oldest and the newest row come from different code.

@@ -40,6 +40,9 @@ _SECRET_NAME = re.compile(
 _SECRET_STEMS = ("key", "token", "secret", "pass", "pwd", "pin", "credential", "auth", "header", "dsn", "cook", "conn")
 """Every name of a secret contains one of these. Looking for them first makes a dict with a million keys affordable."""
 
+_AMBIGUOUS_WORDS = re.compile(r"(?<![a-z])(key|token|headers)(?![a-z])")
+_LIKE_A_KEY = re.compile(r"(?=.*\d).{8,}|.{24,}", re.DOTALL)
+
 _URL_PASSWORD = re.compile(r"://[^/@\s]+@")
 
 
@@ -47,6 +50,15 @@ _URL_PASSWORD = re.compile(r"://[^/@\s]+@")
 def is_secret(name: str) -> bool:
     """Return whether a variable or a key of this name may hold a secret, which must not be in any digest."""
     return names_credential(name) or _SECRET_NAME.search(name.lower()) is not None
+
+
+def holds_secret(name: str, value: object) -> bool:
+    """Return whether a named value may be a secret. Under a name such as ``sort_key``, it must also look like one."""
+    if not is_secret(name):
+        return False
+    if names_credential(name) or is_secret(_AMBIGUOUS_WORDS.sub("", name.lower())):
+        return True
+    return type(value) is bytes or (type(value) is str and _LIKE_A_KEY.fullmatch(value) is not None)
 
 
 def digest_without_secrets(text: str) -> str:
@@ -266,7 +278,7 @@ def _without_secrets(entries: dict[object, object]) -> dict[object, object]:
 
 def _holds_secret(key: object, value: object) -> bool:
     """Return whether an entry may be a secret. A price per ``token`` or the flag ``auth`` is none."""
-    return type(key) is str and type(value) not in (float, bool) and _has_secret_stem(key) and is_secret(key)
+    return type(key) is str and type(value) not in (float, bool) and _has_secret_stem(key) and holds_secret(key, value)
 
 
 def _has_secret_stem(text: str) -> bool:

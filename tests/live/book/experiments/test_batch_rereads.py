@@ -18,7 +18,6 @@ from agentbook import Agent, AgentbookWarning, AnswerInDoubt, ConfigError, Funct
 
 both_agents = pytest.mark.parametrize("make", [planned_agent, planned_pydantic_agent])
 
-KEPT = "Finished rows keep their recorded reads in this call."
 
 stock = UserDict()  # it stands for a database: a change of a plain dict would be an edit
 
@@ -97,7 +96,7 @@ def test_a_halted_case_does_not_keep_the_others_from_reading_again(book):
 
 
 @pytest.mark.anyio
-async def test_an_evaluation_that_resumes_reads_nothing_again_and_says_so(book, caplog):
+async def test_an_evaluation_that_resumes_reads_again_only_for_its_finished_cases(book):
     agent = planned_agent("read $", "mail $", read=count)
     planned_agents.gates["b"] = gate = threading.Event()
     first = asyncio.create_task(book.aevaluate(agent, cases(), name="stock", live=["mail"], limit=1))
@@ -109,7 +108,7 @@ async def test_an_evaluation_that_resumes_reads_nothing_again_and_says_so(book, 
     await asyncio.to_thread(wait_until, lambda: logged("mail c"))
     gate.set()
     report = await batch
-    assert (len(report.cases), logged("read"), KEPT in caplog.text) == (3, ["read c"], True)
+    assert (len(report.cases), logged("read")) == (3, ["read a", "read c"])
 
 
 @both_agents

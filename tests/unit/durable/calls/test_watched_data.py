@@ -142,6 +142,23 @@ def test_a_secret_is_not_in_the_digest(data):
     assert Kernel(f"DATA = {data.replace('SECRET', 'rotated')}{READER}").edits(before) == ""
 
 
+@pytest.mark.parametrize(
+    ("source", "edits"),
+    [
+        ("DATA = {'sort_key': 'price'}", "variable DATA"),
+        ("DATA = {'headers': ['price']}", "variable DATA"),
+        ("SORT_KEY = 'price'\ndef data(): return SORT_KEY", "variable SORT_KEY"),
+        ("KEY_ACCOUNTS = ['price']\ndef data(): return KEY_ACCOUNTS", "variable KEY_ACCOUNTS"),
+        ("DATA = {'key': 'price-4f9a81c2'}", ""),
+        ("TOKEN = 'price-4f9a81c2'\ndef data(): return TOKEN", ""),
+        ("PASSWORD = 'price'\ndef data(): return PASSWORD", ""),
+    ],
+)
+def test_an_ambiguous_name_hides_only_a_value_that_looks_like_a_key(source, edits):
+    source += READER if source.startswith("DATA") else "\ndef read(): return data()"
+    assert Kernel(source.replace("price", "date")).edits(Kernel(source).code.stored) == edits
+
+
 def test_a_function_in_a_container_and_a_captured_container_count():
     source = "DATA = {'tax': lambda: 16}\ndef make(rates):\n    return lambda: (DATA, rates)\nread = make({'DE': 7})"
     before = Kernel(source).code.stored
