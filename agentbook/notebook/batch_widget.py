@@ -19,7 +19,7 @@ from agentbook.book.batches.page import render_page
 from agentbook.book.batches.row_checks import decide_for_rows
 from agentbook.book.batches.rows import read_earlier_try
 from agentbook.book.run import timelines_of
-from agentbook.notebook.widgets import RunTableWidget
+from agentbook.notebook.table_widgets import RunTableWidget
 from agentbook.views import words
 from agentbook.views.batch.card import BatchCard
 from agentbook.views.batch.results import Results

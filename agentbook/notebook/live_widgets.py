@@ -8,7 +8,8 @@ from agentbook.book.listings import WaitingList
 from agentbook.book.reading.export import LoadedRun
 from agentbook.notebook.batch_widget import BatchWidget
 from agentbook.notebook.loaded_run import LoadedRunWidget
-from agentbook.notebook.widgets import CardWidget, DashboardWidget, LiveWidget, RunCard
+from agentbook.notebook.table_widgets import DashboardWidget
+from agentbook.notebook.widgets import CardWidget, LiveWidget, RunCard
 
 
 def widget_of(subject: object) -> LiveWidget:

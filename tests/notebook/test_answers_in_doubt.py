@@ -79,6 +79,25 @@ def test_nothing_below_a_cell_that_has_raised_gets_its_answer_before_the_click(k
     assert "You have kept this answer." in turn().wait().card
 
 
+def test_a_card_does_not_say_that_the_user_has_kept_what_a_later_check_has_confirmed(kernel, turn):
+    asking = turn().wait()
+    kernel.execute("shop.total = 1200")
+    assert turn().wait().refusal == ""
+    kernel.until(lambda: "question" not in frame(kernel, asking))
+    assert "You have kept" not in str(frame(kernel, asking))
+
+
+def test_a_waiting_cell_ends_if_its_update_does_not_start(kernel, turn):
+    review = "agentbook.notebook.cell_review"
+    kernel.execute(f"import {review}; usual, {review}._START_SECONDS = {review}._START_SECONDS, 0")
+    cell = turn("--wait")
+    kernel.until(lambda: cell.displays)
+    kernel.send(cell.chat, {"type": "here"})
+    ask(kernel, cell.chat, type="update")
+    assert "has not started" in cell.wait().refusal
+    kernel.execute(f"{review}._START_SECONDS = usual")
+
+
 @pytest.mark.parametrize("allow_stdin", [False, True], ids=["a program", "a console"])
 def test_a_waiting_cell_raises_if_nobody_can_click(kernel, turn, allow_stdin):
     assert "--keep" in turn("--wait", allow_stdin=allow_stdin).wait().refusal
@@ -97,6 +116,7 @@ def test_one_click_decides_for_all_rows_of_a_batch(kernel, button, answer):
     cell = table()
     assert "In 3 of 3 rows" in cell.refusal
     kernel.until(lambda: any(told.get("question") for told in kernel.told(cell.batch)))
+    assert "(<code>a</code>, <code>b</code> and <code>c</code>)" in str(kernel.told(cell.batch))
 
     kernel.send(cell.batch, {"type": button})
 

@@ -29,7 +29,7 @@ from agentbook.views.batch.answer_columns import WHOLE, AnswerColumns, Fields, P
 from agentbook.views.batch.results import BatchRow, Results, Score
 from agentbook.views.comparison import in_html, in_text, word_diff
 from agentbook.views.html import breakable, figure
-from agentbook.views.reads import ReadsLine, buttons_for, question_line
+from agentbook.views.reads import ReadsLine, buttons_for, listed, question_line
 from agentbook.views.tries import because, hint
 from agentbook.views.untrusted_text import clipped, gist, sentence, visible
 from agentbook.views.values import word_for_empty
@@ -402,7 +402,10 @@ class BatchCard:
     def _question(self) -> ReadsLine | None:
         tally = self._batch.tally
         subject = f"The answers of {plural(len(tally.doubts), self._noun)}" if len(tally.doubts) > 1 else "One answer"
-        return question_line(tally.all_doubts, subject) if tally.doubts else None
+        if not tally.doubts:
+            return None
+        names = listed(_row_name(row) for row in self._batch.rows if row.run in tally.doubts)
+        return question_line(tally.all_doubts, f"{subject} ({names})")
 
     def _notes(self) -> list[str]:
         tally = self._batch.tally
