@@ -51,6 +51,34 @@ def timed_cells(folder: Path) -> Iterator[Callable[[str], Seconds]]:
         yield execute
 
 
+_READERS = """
+import pydantic_ai
+from pydantic_ai.models.function import FunctionModel
+from tools.bench.batch import look_up, model
+
+async def reply(messages, info):
+    part = pydantic_ai.ToolCallPart("look_up", {"order": 42}) if len(messages) == 1 else pydantic_ai.TextPart("Yes.")
+    return pydantic_ai.ModelResponse([part])
+
+read = pydantic_ai.Tool(look_up.function, metadata={"agentbook": {"read_only": True}})
+readers = {
+    "agent": agentbook.Agent("reader", model=model, tools=[agentbook.tool(read_only=True)(look_up.function)]),
+    "pydantic_ai": pydantic_ai.Agent(FunctionModel(reply), name="reader", tools=[read]),
+}
+"""
+
+
+def rerun_seconds(folder: Path, rows: int, kind: str) -> tuple[Seconds, Seconds]:
+    """Return the seconds of a batch whose agent reads once, and of the same call again."""
+    with timed_cells(folder) as execute:
+        execute(_READERS)
+        execute(f"for _ in 'ab': book.map(readers[{kind!r}], map(str, range(30)), name='warm', progress=False)")
+        call = f"book.map(readers[{kind!r}], map(str, range({rows})), name='measured', progress=False)"
+        seconds = execute(f"first = {call}"), execute(f"again = {call}")
+        execute("assert set(again['status']) == {'completed'} and list(again['run']) == list(first['run'])")
+        return seconds
+
+
 def batch_seconds(folder: Path, rows: int, *, card: bool) -> Seconds:
     with timed_cells(folder) as execute:
         execute(f"table = book.map(agent, ['Where is it?'] * 30, name='warm', progress={card})")

@@ -18,7 +18,7 @@ from tools.bench.front_end import card_latencies, cell_latencies, lags, timeline
 from tools.bench.processes import Bench, Peer
 from tools.bench.state import state_figures
 from tools.bench.tries import cell_seconds, try_seconds
-from tools.bench.volume import batch_seconds, calls_seconds
+from tools.bench.volume import batch_seconds, calls_seconds, rerun_seconds
 
 ROOT = Path(__file__).parents[3]
 
@@ -372,6 +372,18 @@ def batch(folder: Path, small: int, large: int, rounds: int) -> dict[str, Figure
     return found
 
 
+def map_again(folder: Path, rows: int, rounds: int) -> dict[str, Figures]:
+    """The second call of an unchanged batch, which reads again, over its first."""
+    found: dict[str, Figures] = {}
+    for kind in ("agent", "pydantic_ai"):
+        pairs = [rerun_seconds(folder / f"{kind}-{turn}", rows, kind) for turn in range(rounds)]
+        for key, unit in (("wall", "ms a row"), ("cpu", "CPU ms a row")):
+            ratio = median(again[key] / first[key] for first, again in pairs)
+            values = [1000 * again[key] / rows for _, again in pairs]
+            found[f"map_again_{kind}_{key}"] = Figures(unit, values, ratio, "its first call")
+    return found
+
+
 def _memory(pid: int) -> float:
     """Resident KiB of a process."""
     pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
@@ -487,6 +499,7 @@ WORKLOADS = {
         timeline,
         calls,
         batch,
+        map_again,
         follow_up,
         run_all,
         pydantic_ai,
@@ -515,6 +528,7 @@ QUICK: dict[str, dict] = {
     "w14": {"rounds": 1},
     "first_card": {"rounds": 1},
     "cli_help": {"rounds": 5},
+    "map_again": {"rows": 100, "rounds": 1},
     "calls": {"runs": 1000, "rounds": 1},
     "fork": {"calls": 200, "rounds": 1},
     "tries": {"turns": (3, 46), "rounds": 3},
@@ -548,6 +562,7 @@ FULL: dict[str, dict] = {
     "w14": {"rounds": 5},
     "first_card": {"rounds": 5},
     "cli_help": {"rounds": 21},
+    "map_again": {"rows": 500, "rounds": 3},
     "calls": {"runs": 5000, "rounds": 3},
     "batch": {"small": 200, "large": 2000, "rounds": 3},
     "fork": {"calls": 200, "rounds": 5},
