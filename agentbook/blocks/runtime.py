@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import cast, override
 
+from agentbook.base import codec
 from agentbook.base.errors import HaltSignal, LimitReached, Paused, ResumeHalt, RunHalted, StepMismatch
 from agentbook.base.ids import KeyPrefix, outside_key, subject_of
 from agentbook.blocks.catch_up import UnmatchedInBlock
 from agentbook.blocks.own_steps import Block, OwnSteps, SeenStep
 from agentbook.durable.calls import mismatches
+from agentbook.durable.calls.bytecode import compiled
 from agentbook.durable.calls.call_policy import CallPolicy
 from agentbook.durable.calls.holds import Hold
 from agentbook.durable.calls.named.agent_calls import halt_in
@@ -19,7 +22,7 @@ from agentbook.durable.calls.named.changed_arguments import is_lost
 from agentbook.durable.calls.named.other_runs import NOT_RECORDED, Work, on_loop
 from agentbook.durable.calls.named.questions_and_sleeps import QuestionsAndSleeps, wake_instant
 from agentbook.durable.calls.named.saga import RollbackResult, Sagas
-from agentbook.durable.calls.named.step_functions import StepCall, effect_of_event
+from agentbook.durable.calls.named.step_functions import StepCall, effect_of_event, routine_of
 from agentbook.durable.calls.named.step_matching import StepMatcher, take_back
 from agentbook.durable.calls.named.step_runner import StepRunner
 from agentbook.durable.calls.named.step_tasks import InFlightStep, StepOutcome
@@ -29,10 +32,11 @@ from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.calls.replay.code_execution import CancelledCall, CodeExecution, execution_behind, execution_of
 from agentbook.durable.calls.replay.code_tasks import CodeTask
 from agentbook.durable.calls.run_services import RunServices
-from agentbook.durable.calls.step_identity import ARGUMENT, identity
+from agentbook.durable.calls.step_identity import ARGUMENT, identity, stable_parts
 from agentbook.durable.calls.tool_call_types import SubmittedAnswer
 from agentbook.durable.journal.fold import Facts, NamedStep
 from agentbook.durable.journal.records import Observed, Overrun, Question, Replay, StepRuling, StepValue, Timer
+from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.resolutions import StatedOutcome, named_in, resolve_as_holder
 
 _POLL = 0.2
@@ -184,6 +188,8 @@ class _BlockMatcher(StepMatcher):
     @override
     def match(self, call: StepCall, task: CodeTask) -> StepCall:
         call = super().match(call, task)
+        if _has_only_objects(call):
+            call = call.with_metadata(objects=_digest_of_objects(call, self._named.writer.redactor))
         own = cast("UnmatchedInBlock", execution_of(task).unmatched).own
         if own is None or call.role not in (None, "tool"):
             return call
@@ -242,19 +248,27 @@ class BlockRuntime(WorkflowRuntime):
 
     @override
     def _check_for_edits(self, call: StepCall, step: NamedStep, name: str, *, may_rerun: bool) -> StepCall:
-        """Let a safe step run again if its value may be outdated. Ask if a later call may depend on an edited one."""
-        is_open = not self.checks.ended and self.services.undoing is None
-        value = None
-        if is_open and may_rerun:
-            value = _replaceable_value(call, step)
+        """Let a safe step run again if its value may be outdated. Ask where a recorded result must stay for now."""
+        value = _earlier_safe_value(call, step) if may_rerun and self.services.undoing is None else None
+        is_replaceable = not (self.checks.ended or step.saga or call.saga)
         is_uncomparable = _has_only_objects(call)
-        if value is not None and (is_uncomparable or is_lost(value)) and _call_after(value, call, self.facts) is None:
-            return call.with_metadata(replaces=value.seq)
-        if value is not None and call.made_by is not None and call.made_by.changes(value.made_by, with_containers=True):
-            return self._with_edit(call, value)
+        if value is not None:
+            is_outdated = is_uncomparable or is_lost(value)
+            if is_replaceable and is_outdated and _call_after(value, call, self.facts) is None:
+                return call.with_metadata(replaces=value.seq)
+            is_edited = call.made_by is not None and call.made_by.changes(value.made_by, with_containers=True)
+            if is_edited and is_replaceable:
+                return self._with_edit(call, value)
+            # A rollback must finish. A value without a site is one of version 0.3.0, whose runs continue as before.
+            if is_edited and value.block is not None and not self._is_rolled_back(call):
+                is_kept = _answer_about_edit(call, value, self.facts) == "renamed"
+                return call if is_kept else self._refused(call, mismatches.mismatch_of_fixed_edit)
         execution = execution_behind(call)
-        is_reused = step.final_record is not None and not (step.interruption or call.effect)
-        if is_uncomparable and is_reused and call.name not in execution.matched.finished:
+        result = None if step.interruption or call.effect else step.final_record
+        if is_uncomparable and result is not None and call.name not in execution.matched.finished:
+            is_other = step.first_record.objects not in (None, call.metadata.get("objects"))
+            if is_other and not (self._is_rolled_back(call) or self.facts.is_kept(call.asked, result.seq)):
+                return self._refused(call, mismatches.mismatch_of_objects)
             execution.warn(
                 f"Step {name!r} returns its recorded result, but its arguments cannot be compared. "
                 "Pass an id with them."
@@ -262,6 +276,17 @@ class BlockRuntime(WorkflowRuntime):
         # Data is often corrected to retry a failed effect. That does not outdate the effects that have happened.
         self._changes.check_step(name, call.made_by, step.value, with_containers=call.replay == "safe")
         return call
+
+    def _is_rolled_back(self, call: StepCall) -> bool:
+        if self.checks.ended:
+            return bool(self.facts.failed)  # a fork would not replay its compensations
+        return self.services.undoing is not None or self.facts.is_rolling_back(self.facts.steps[call.name].sagas)
+
+    def _refused(self, call: StepCall, describe: Callable[..., StepMismatch]) -> StepCall:
+        mismatch = describe(self.id, call.name, call.asked, has_ended=self.checks.ended)
+        if self.checks.ended:
+            raise mismatch  # the run can take no override, so no card offers one
+        return call._replace(refusal=mismatch)
 
     def _with_edit(self, call: StepCall, value: StepValue) -> StepCall:
         later = _call_after(value, call, self.facts)
@@ -331,14 +356,12 @@ class BlockRuntime(WorkflowRuntime):
         await cast("_BlockRunner", self.runner).note_override(override)
 
 
-def _replaceable_value(call: StepCall, step: NamedStep) -> StepValue | None:
+def _earlier_safe_value(call: StepCall, step: NamedStep) -> StepValue | None:
     """Return the value that an earlier block has recorded for a plain safe step."""
     value = step.value
     if value is None:
         return None
-
-    is_in_saga = step.saga or call.saga
-    if call.replay != "safe" or step.marker or value.is_effect or is_in_saga:
+    if call.replay != "safe" or step.marker or value.is_effect:
         return None
     if call.attached or value.source:
         return None
@@ -377,6 +400,23 @@ def _answer_about_edit(call: StepCall, value: StepValue, facts: Facts) -> str | 
 def _has_only_objects(call: StepCall) -> bool:
     names = [f"{ARGUMENT}{label}" for label in (*range(1, len(call.args) + 1), *call.kwargs)]
     return bool(names) and all(name in call.mutable for name in names)
+
+
+def _digest_of_objects(call: StepCall, redactor: Redactor) -> str:
+    """Digest the public attributes of a call's objects, except those that a method or the step's function assigns."""
+    attributes: dict[str, object] = {}
+    for name, value in call.mutable.items():
+        if not name.startswith(ARGUMENT):
+            continue
+        members = (member for base in type(value).__mro__ for member in vars(base).items())
+        methods = [member for label, member in members if label not in ("__init__", "__post_init__")]
+        functions = (each for each in (routine_of(call.function), *methods) if inspect.isroutine(each))
+        codes = (getattr(inspect.unwrap(function), "__code__", None) for function in functions)
+        assigned = {field for code in codes if code for field in compiled(code).attributes}
+        for field, held in getattr(value, "__dict__", {}).items():
+            if field not in assigned and not field.startswith("_"):
+                attributes.update(stable_parts(f"{name}.{field}", held))
+    return codec.digest(redactor.value(codec.encode(attributes, stable=True)))[:16]
 
 
 def _error_for_user(halt: ResumeHalt | HaltSignal, book: KeyPrefix) -> ResumeHalt | RunHalted:

@@ -47,6 +47,23 @@ def mismatch_of_edit(run: str, recorded: str, asked: str, later: str) -> StepMis
     return StepMismatch("\n".join(lines), recorded, asked)
 
 
+def mismatch_of_fixed_edit(run: str, recorded: str, asked: str, *, has_ended: bool) -> StepMismatch:
+    """Build the error for a block's edited safe step, whose recorded value belongs to a saga or to an ended run."""
+    lines = [f"Step {asked!r} has a result of other code."]
+    if not has_ended:
+        lines.append("A saga may need that result for a rollback. To execute the new code, give the step another name.")
+    return _keep_only(run, recorded, asked, lines, "To keep the recorded result", has_ended=has_ended)
+
+
+def mismatch_of_objects(run: str, recorded: str, asked: str, *, has_ended: bool) -> StepMismatch:
+    """Build the error for a block's step that only objects identify, whose attributes are not the recorded ones."""
+    lines = [
+        f"Step {asked!r} is recorded for an object with other attributes, so its result may be another call's.",
+        "If this is other work, also pass an argument that can be serialized, such as an id.",
+    ]
+    return _keep_only(run, recorded, asked, lines, "If it is the same call", has_ended=has_ended)
+
+
 def mismatch_of_mutation(run: str, recorded: str, asked: str, *, has_ended: bool) -> StepMismatch:
     """Build the error for a recorded step whose change of its arguments or its `self` cannot be repeated."""
     lines = [
@@ -60,7 +77,8 @@ def _keep_only(run: str, recorded: str, asked: str, lines: list[str], keep: str,
     """Build the error for a recorded result that no override can replace. `keep` introduces the one that keeps it."""
     advice = f"{keep}: {handle_code(run)}.override('renamed', {recorded!r}, {asked!r})"
     if has_ended:
-        advice = f"The run has ended. For a new result: {handle_code(run)}.fork(at={recorded!r}). {NEW_ID_REPEATS}"
+        fork = f"{handle_code(run)}.fork(at={recorded!r})"
+        advice = f"The run has ended. Call {fork} once, and use the fork's id. {NEW_ID_REPEATS}"
     error = StepMismatch("\n".join([*lines, advice]), recorded, asked)
     vars(error)["keep_only"] = True  # for `Mismatch.of`
     return error

@@ -529,12 +529,35 @@ async def test_a_safe_step_whose_arguments_cannot_be_compared_runs_again_in_anot
 
 
 @pytest.mark.parametrize("replay", ["safe", "unsafe"])
-async def test_a_cell_is_warned_if_an_effect_may_belong_to_another_object(book, replay):
+async def test_a_cell_asks_once_if_an_effect_may_belong_to_another_object(book, replay):
     async with book.run("cell") as run:
         await caption(Photo("blur"), replay=replay)(run)
         await run.step("post", int)
+    with pytest.raises(StepMismatch, match="an object with other attributes"):
+        await in_block(book, caption(Photo("cat"), replay=replay))
+    book.get("cell").override("renamed", "caption", "caption")
     with pytest.warns(AgentbookWarning, match="cannot be compared"):
         assert await in_block(book, caption(Photo("cat"), replay=replay)) == "blur"
+
+
+async def test_a_cell_asks_nothing_about_a_client_that_changes_its_own_attributes(book):
+    class Client:
+        def __init__(self):
+            self.host, self.requests, self.log, self._socket = "shop", 0, [], id(self)
+
+        def send(self):
+            self.requests += 1
+            self.log.append("sent")
+            return self.requests
+
+    def program(client):
+        return lambda run: run.step("send", lambda client: client.send(), client)
+
+    client = Client()
+    await in_block(book, program(client))
+    for each in (client, Client()):
+        with pytest.warns(AgentbookWarning, match="cannot be compared"):
+            assert await in_block(book, program(each)) == 1
 
 
 @pytest.mark.rule("steps-are-identified-by-name-and-arguments")

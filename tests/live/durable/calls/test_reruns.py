@@ -114,6 +114,41 @@ async def test_an_edited_safe_step_whose_value_was_acted_on_asks_once_for_each_e
     assert len(mailer.sent) == (follower == "unsafe step")
 
 
+async def test_an_edited_safe_step_of_a_saga_asks_once_for_each_edit_and_rolls_nothing_back(book):
+    undone = []
+
+    async def cell(total, *, stops=False):
+        async with book.run("report") as run, run.saga() as saga:
+            await saga.do("reserve", int, undo=undone.append)
+            value = await saga.do("total", total, replay="safe")
+            if stops:
+                raise asyncio.CancelledError  # as the stop button does, which leaves the saga open
+            return value
+
+    with suppress(asyncio.CancelledError):
+        await cell(lambda: 5, stops=True)
+    with pytest.raises(StepMismatch, match="a result of other code"):
+        await cell(lambda: 6)
+    book.get("report").override("renamed", "total", "total")
+    assert [await cell(lambda: 6), await cell(lambda: 6)] == [5, 5]
+    with pytest.raises(StepMismatch):
+        await cell(lambda: 7)
+    assert undone == []
+
+
+async def test_an_edited_safe_step_of_an_ended_run_raises_and_a_fork_executes_it(book):
+    async def cell(run_id, total):
+        async with book.run(run_id) as run:
+            value = await run.step("total", total, read_only=True)
+            await run.complete()
+            return value
+
+    assert [await cell("report", lambda: 5), await cell("report", lambda: 5)] == [5, 5]
+    with pytest.raises(StepMismatch, match=r"has ended.*fork\(at='total'\)"):
+        await cell("report", lambda: 6)
+    assert await cell(book.get("report").fork(at="total").id, lambda: 6) == 6
+
+
 @pytest.mark.parametrize(
     ("answer", "expected"), [(("renamed", "total", "total"), [1, 2]), (("added", "total"), [2, 4])]
 )
