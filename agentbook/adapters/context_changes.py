@@ -49,6 +49,9 @@ _TOO_LARGE = "the change is too large: one call stores at most 4 MB, and no tabl
 _OTHER_VALUE = "it had another value before the call"
 _KEEP_ELSEWHERE = "Set such a value outside the tool, or keep it in a database."
 
+_CHANGES_OF_ERROR = "_agentbook_changes"
+"""The attribute in which a tool's error holds the payload of its call. An error's attributes are recorded with it."""
+
 _SCALARS = frozenset({type(None), bool, int, float, str, *scalars.TO_STORED}) - {bytearray}
 
 _ABSENT: Any = object()
@@ -76,7 +79,8 @@ class RecordedChange(TypedDict):
 
     Attributes:
         where: its path for people, such as ``state['cart']``.
-        lost: why a replay cannot repeat it. Such a change has no further fields.
+        lost: why a replay cannot repeat it. Such a change has no further fields but `overwrites`.
+        overwrites: True if a replay without it would find older data in its place.
         path: the serialized keys that lead to it, after the name of a root.
         before: the digest of its earlier value; `after` is that of the new one. Empty for an absent one.
         value: its serialized new value, unless it was removed.
@@ -86,6 +90,7 @@ class RecordedChange(TypedDict):
 
     where: str
     lost: NotRequired[str]
+    overwrites: NotRequired[bool]
     path: NotRequired[Any]
     before: NotRequired[str]
     after: NotRequired[str]
@@ -120,10 +125,6 @@ class ContextSnapshot:
                 self._parts[id(value)] = parts
                 budget -= len(parts)
                 queue.extend(parts.values())
-
-    def has_changed(self) -> bool:
-        """Return True if the roots differ from this snapshot now."""
-        return any(self.differences(ContextSnapshot(self.roots)))
 
     def is_current(self) -> bool:
         """Return True if every object still has the very same parts. That is faster than a second snapshot."""
@@ -256,26 +257,47 @@ class ContextChanges:
             self._history[self._execution] += changes
         return changes
 
+    @staticmethod
+    def attach(error: BaseException, payload: Mapping[str, object]) -> None:
+        """Let the payload of a call that has raised be recorded with its error."""
+        vars(error)[_CHANGES_OF_ERROR] = payload
+
+    @staticmethod
+    def detach(error: BaseException | None) -> dict[str, Any]:
+        """Remove and return the payload of an error, before the user's code receives that error."""
+        payload = None if error is None else vars(error).pop(_CHANGES_OF_ERROR, None)
+        return payload if isinstance(payload, dict) else {}
+
+    @staticmethod
+    def are_lost(payload: Mapping[str, Any]) -> bool:
+        """Return True if only another execution of the call can make all its changes."""
+        return "is_untrusted" not in payload and any("lost" in change for change in payload.get("changes", ()))
+
     def _change(
         self, path: Path, before: ContextSnapshot, after: ContextSnapshot, number: int, room: int
     ) -> RecordedChange:
         where = self._redactor.text(before.describe(path))
+        old = before.at(path)
         new = after.at(path)
+        overwrites = old is not _ABSENT and old is not None
+        too_large = RecordedChange(where=where, lost=_TOO_LARGE, overwrites=overwrites)
         if _is_table(new) and new.size > _MAX_STORED_CELLS:
-            return {"where": where, "lost": _TOO_LARGE}
+            return too_large
         try:
             stored: Any = {"path": codec.encode(list(path))}
             if new is not _ABSENT:
                 stored["value"] = codec.encode(new)
             digests = {"before": self._digest(before, path), "after": self._digest(after, path)}
         except (ValueNotJournalable, RecursionError):
-            return {"where": where, "lost": f"a value of type {type(new).__name__} cannot be stored"}
+            reason = f"a value of type {type(new).__name__} cannot be stored"
+            return {"where": where, "lost": reason, "overwrites": overwrites}
         if len(json.dumps(stored)) > room:  # before the search for secrets, which is slower
-            return {"where": where, "lost": _TOO_LARGE}
+            return too_large
         # A replay must not put a placeholder where the next tool expects the secret.
         if self._redactor.value(stored) != stored or _has_credential(path, stored.get("value")):
-            return {"where": where, "lost": "it holds a secret, which is never stored"}
-        stored |= {"in_place": before.at(path) is new, "execution": self._execution, "number": number}
+            # Correct programs renew an expired token. A resized list has other data besides the secret.
+            return {"where": where, "lost": "it holds a secret, which is never stored", "overwrites": old is new}
+        stored |= {"in_place": old is new, "execution": self._execution, "number": number}
         return {"where": where, **stored, **digests}  # pyright: ignore[reportReturnType]
 
     def _digest(self, snapshot: ContextSnapshot, path: Path) -> str:
@@ -286,12 +308,21 @@ class ContextChanges:
 
     def restore(
         self, tool: str, payload: Mapping[str, Any], roots: Mapping[str, object], report: Callable[[str], None]
-    ) -> None:
-        """Repeat the ``changes`` of a call's payload on the objects that it receives now. Report a missing one."""
+    ) -> str | None:
+        """Repeat the ``changes`` of a call's payload on the objects that it receives now.
+
+        Args:
+            report: receives a warning about a missing value that leaves no wrong data behind. A client or a token that
+                is created on first use is missing in every recovery of a correct program.
+
+        Returns:
+            The description of any other missing change, for `Rereads.note_gap`.
+        """
         if "changes" not in payload:
-            return
+            return None
         is_untrusted = "is_untrusted" in payload  # from a file, so decoding must run no code of the values' classes
         missing: dict[str, str] = {}
+        gaps: dict[str, str] = {}
         with self._lock:
             now = ContextSnapshot(roots)
             for change in payload["changes"]:
@@ -299,10 +330,15 @@ class ContextChanges:
                     problem = change.get("lost") or self._restore(change, now, is_untrusted=is_untrusted)
                 except Exception as error:  # noqa: BLE001 - classes, setters and validators are user code
                     problem = f"restoring it raised {type(error).__name__}"
-                if problem:
-                    missing[change["where"]] = problem
+                if not problem:
+                    continue
+                is_gap = not is_untrusted and ("lost" not in change or change.get("overwrites"))
+                found = gaps if is_gap else missing
+                found[change["where"]] = problem
+        consequence = "It is not run again, and that change is missing now"
         if missing:
-            report(_about_missing(tool, "It is not run again, and that change is missing now", missing))
+            report(_about_missing(tool, consequence, missing))
+        return _about_missing(tool, consequence, gaps) if gaps else None
 
     def _restore(self, change: Any, now: ContextSnapshot, *, is_untrusted: bool) -> str | None:
         path = _path_of(change)
@@ -345,10 +381,10 @@ def warn_of_lost_changes(tool: str, payload: Mapping[str, Any]) -> None:
 
 
 def about_failed_change(tool: str, error: BaseException) -> str:
-    """Return the warning for an unsafe call that has raised after a change, which is recorded only with a result."""
+    """Return the warning for an unsafe call whose outcome is unknown, so that nothing is recorded of its changes."""
     return (
-        f"Tool {tool} changed its arguments or its context, and then raised {type(error).__name__}. "
-        "A replay will lack that change. Return the error as a result."
+        f"Tool {tool} changed its arguments or its context, and then raised {type(error).__name__}, so its outcome is "
+        "unknown. A replay will lack that change. Make it after the tool's effect has succeeded."
     )
 
 

@@ -16,10 +16,12 @@ class SharedDeps:
 
     Attributes:
         calls: the calls whose changes it has received. It may have changed again since, also in another run.
+        gaps: the run and the description of each change that it has failed to receive, until the user accepts that.
     """
 
     deps: object
     calls: set[tuple[str, str]] = field(default_factory=set[tuple[str, str]])
+    gaps: list[tuple[str, str]] = field(default_factory=list[tuple[str, str]])
 
     @classmethod
     def of(cls, deps: object) -> SharedDeps:
@@ -30,9 +32,17 @@ _shared: WeakValueDictionary[int, SharedDeps] = WeakValueDictionary()
 
 
 class DepsChanges:
-    """Records and restores the changes of one agent's tools, and of the agents that it calls."""
+    """Records and restores the changes of one agent's tools, and of the agents that it calls.
 
-    def __init__(self, session: api.AgentSession) -> None:
+    Attributes:
+        has_failed_call: True once a call has raised an error after a change.
+    """
+
+    def __init__(self, session: api.AgentSession, deps: object) -> None:
+        self.has_failed_call = False
+        shared = _shared.get(id(deps))
+        # The next execution does not try to restore shared deps again, and must still ask about them.
+        self._gaps = shared.gaps if shared else []
         self._session = session
         self._changes = api.ContextChanges(session.redactor, session.recorded_changes)
 
@@ -60,9 +70,19 @@ class DepsChanges:
         return is_new
 
     def restore(self, tool: str, payload: Mapping[str, Any], deps: object) -> None:
-        """Repeat the changes of a call that has not run."""
-        if self.note(payload, deps):
-            self._changes.restore(tool, payload, {"deps": deps}, api.warn)
+        """Repeat the changes of a call that has not run. Call it if `note` has returned True."""
+        gap = self._changes.restore(tool, payload, {"deps": deps}, api.warn)
+        if gap is not None:
+            self._gaps.append((self._session.run_id, gap))
+
+    async def settle_gaps(self) -> None:
+        """As `Rereads.settle_gaps`, including the missing changes."""
+        gaps = [(run, gap) for run, gap in self._gaps if run == self._session.run_id]
+        for _, gap in gaps:
+            self._session.rereads.note_gap(gap)
+        await self._session.rereads.settle_gaps(owns_run=self._session.owns_run)
+        if gaps and api.Checking.innermost() is None:  # a check only reports them
+            self._gaps[:] = [gap for gap in self._gaps if gap not in gaps]
 
     @staticmethod
     def are_ahead_of_check(deps: object) -> bool:
@@ -79,5 +99,5 @@ class DepsChanges:
         if id(deps) not in _shared or not self._session.is_started_agent:
             return
         for tool, payload in self._session.recorded_changes(of_others=True):
-            if payload.get("is_shared"):
+            if payload.get("is_shared") and self.note(payload, deps):
                 self.restore(tool, payload, deps)

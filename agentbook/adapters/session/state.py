@@ -22,7 +22,6 @@ from agentbook.base.state.values import Values
 from agentbook.book.initial_state import InitialState
 from agentbook.durable.calls.scopes import Scope
 from agentbook.durable.journal import state_store
-from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.records import StepValue
 from agentbook.durable.journal.state_fold import NO_STATE, applied, changes_between, identity_of
 
@@ -154,16 +153,22 @@ class SessionState:
             return False
         return self._starts_from(name) not in (None, identity_of(self._values))
 
+    def gap_at(self, call: AdapterCall) -> tuple[str | None, str]:
+        """Return the arguments of `Rereads.note_gap` for a call that is next. An unsafe one may be of another state."""
+        name = self._names.peek_call(call)
+        if call.policy.replay != "unsafe" or self._values is None or not self.is_of_other_state(name):
+            return None, ""
+        text = (
+            f"{name} is not repeated, although the variables or files have changed. Its outcome and its changes come "
+            "from the old ones. Restore those, or use another run id, which repeats it and all other effects."
+        )
+        return text, identity_of(self._values)
+
     async def note_outcome(self, name: str, call: AdapterCall) -> None:
         """Count the changes of a call that the loop has made or replayed, even if its tool has other options now."""
         step = self._run.facts.steps.get(name)
         if step is None or step.value is None or step.value.seq <= self._starts_at:
             return
-        if call.policy.replay == "unsafe" and self.is_of_other_state(name):
-            warn(
-                f"{name} of run {self._run.id} is not repeated, although the variables or files have changed. Its "
-                "result and its changes come from the old ones. Another run id repeats it, and all other effects."
-            )
         if step.value.changed:
             self._values = applied(await self._load(), step.value.changed)
             self._known.update(step.value.changed)

@@ -18,6 +18,7 @@ from support.stateful_libraries import ask_openai, function_agent, look, note, p
 from agentbook import (
     Agent,
     AgentbookWarning,
+    AnswerInDoubt,
     ConfigError,
     Durable,
     RunHalted,
@@ -230,7 +231,12 @@ def test_an_unsafe_call_is_not_repeated_for_changed_values(book):
     with journaled("r", state={"notes": ["x"]}):
         ask_openai(plan([PAY]))
 
-    with pytest.warns(AgentbookWarning, match="come from the old ones"), journaled("r", state={"notes": ["y"]}):
+    with pytest.raises(AnswerInDoubt, match="come from the old ones"), journaled("r", state={"notes": ["y"]}):
+        ask_openai(plan([PAY]))
+    for keep in (True, False):
+        with journaled("r", state={"notes": ["y"]}, keep=keep):
+            ask_openai(plan([PAY]))
+    with pytest.raises(AnswerInDoubt), journaled("r", state={"notes": ["z"]}):
         ask_openai(plan([PAY]))
     assert log == ["pay 1"]
 

@@ -1,4 +1,4 @@
-"""A replay repeats what a Pydantic AI tool has changed in its deps, and a warning names what it cannot repeat."""
+"""A replay repeats what a Pydantic AI tool has changed in its deps, and asks about what it cannot repeat."""
 
 import asyncio
 import threading
@@ -18,6 +18,7 @@ from pydantic_ai import (
     UsageLimits,
 )
 from pydantic_ai.models.function import FunctionModel
+from support.deadlines import DEADLINE
 
 from agentbook import AgentbookWarning, AnswerInDoubt, Durable, PydanticAgent
 
@@ -98,7 +99,7 @@ async def test_a_large_table_that_has_replaced_one_of_its_shape_is_restored(book
         assert tables["sales"].cents.sum() == 20_002
 
 
-async def test_a_change_that_cannot_be_stored_is_reported_at_the_call_and_in_the_replay(book):
+async def test_a_first_value_that_cannot_be_stored_is_reported_at_the_call_and_in_the_replay(book):
     async def lock(ctx: RunContext, item: str):
         ctx.deps[item] = threading.Lock()
 
@@ -108,13 +109,43 @@ async def test_a_change_that_cannot_be_stored_is_reported_at_the_call_and_in_the
         await run(lock, "door", {})
 
 
-async def test_a_change_before_an_error_is_reported(book):
-    async def fail(ctx: RunContext, item: str):
-        await add(ctx, item)
-        raise LookupError(item)
+async def test_a_read_whose_change_cannot_be_stored_runs_again(book):
+    async def lock(ctx: RunContext, item: str):
+        ctx.deps["locks"].append(threading.Lock())
+        ctx.deps["count"] += 1
 
-    with pytest.warns(AgentbookWarning, match="then raised LookupError"), pytest.raises(LookupError):
-        await run(fail, "tea", Basket())
+    read = Tool(lock, metadata={"agentbook": {"read_only": True}})
+    await crash(read, "door", {"locks": [], "count": 0})
+    for _ in range(2):
+        deps = {"locks": [], "count": 0}
+        await run(read, "door", deps)
+        assert (len(deps["locks"]), deps["count"]) == (1, 1)
+
+
+async def test_a_change_before_an_error_is_restored(book):
+    async def add_or_fail(ctx: RunContext, item: str):
+        result = await add(ctx, item)
+        if item == "tea":
+            raise LookupError(item)
+        return result
+
+    with pytest.raises(LookupError):
+        await run(add_or_fail, "tea", Basket())
+    for _ in range(2):
+        basket = Basket()
+        await run(add_or_fail, "tea", basket)
+        assert basket.items == ["tea"]
+
+
+@pytest.mark.rule("context-is-restored")
+async def test_a_missing_change_stops_the_run_until_the_user_accepts_it(book):
+    await crash(add, "tea, milk", Basket())
+    basket = Basket(["jam"])
+    with pytest.raises(AnswerInDoubt, match="another value before the call"):
+        await run(add, "tea, milk", basket)
+    assert basket.items == ["jam"]
+    kept = await agent_with(add).run("tea, milk", deps=basket, capabilities=[Durable("order", keep=True)])
+    assert kept.output == (await run(add, "tea, milk", Basket(["jam"]))).output == "jam milk"
 
 
 def started(basket, **options):
@@ -133,6 +164,41 @@ def test_a_follow_up_after_a_restart_has_the_changes_of_the_earlier_answers(new_
         chat = book.get("chat")
         chat.follow_up("rye")
         assert chat.wait() == "tea milk jam rye"
+
+
+@pytest.mark.parametrize("items", [["jam"], []], ids=["accepted", "corrected"])
+def test_a_started_agent_asks_once_before_it_continues_without_a_change(new_book, items):
+    def restart(book, items):
+        basket = Basket()
+        book.register(started(basket))
+        basket.items += items  # as another conversation may do
+        return book.get("chat")
+
+    with new_book() as book:
+        book.start(started(Basket()), "tea", run_id="chat", conversation=True).wait()
+    with new_book() as book:
+        chat = restart(book, ["jam"])
+        chat.follow_up("rye")
+        (question,) = chat.pending(DEADLINE)
+        assert "another value before the call" in question.prompt
+    with new_book() as book:
+        chat = restart(book, items)
+        chat.answer(question.subject, "continue")
+        assert chat.wait() == ("jam rye" if items else "tea rye")
+    with new_book() as book:
+        chat = restart(book, items)
+        chat.follow_up("oil")
+        assert chat.wait() == ("jam rye oil" if items else "tea rye oil")
+
+
+def test_a_try_asks_before_it_continues_without_a_change(book):
+    book.start(started(Basket()), "tea", cell="order").wait()
+    edited = started(Basket(["jam"]), instructions="Be brief.")
+    second = book.start(edited, "tea", cell="order")
+    (question,) = second.pending(DEADLINE)
+    second.answer(question.subject, "continue")
+    second.wait()
+    assert book.start(edited, "tea", cell="order").id == second.id
 
 
 def test_shared_deps_receive_a_change_of_a_run_only_once(book):

@@ -19,6 +19,7 @@ from agentbook.adapters import api
 from agentbook.base.ids import OPENING
 from agentbook.durable.calls import provenance
 from agentbook.reuse import reviews
+from agentbook.views.reads import Buttons, buttons_for
 
 
 def respond(_, body):
@@ -212,15 +213,19 @@ def test_a_completed_durable_call_asks_about_a_changed_read(book):
     stock = "7"
     with pytest.raises(AnswerInDoubt, match=r"(?s)`pay` now returns something else.*fork"):
         asyncio.run(shop.run(durable=Durable("order", book=book, reread=True)))
+    doubts = reviews.open_doubts(book.core.snapshot_of("order"), [OPENING])
+    assert buttons_for(doubts) == Buttons(keep=True, update=False)
     for options in ({"keep": True}, {"reread": True}):
         assert asyncio.run(shop.run(durable=Durable("order", book=book, **options))) == "go, 5"
     assert (len(shop.paid), shop.asked) == (4, [0, 1])
 
 
-def test_a_completed_durable_call_that_cannot_be_replayed_keeps_its_answer(book):
+def test_a_completed_durable_call_that_cannot_be_replayed_asks(book):
     shop = Shop("pay")
     asyncio.run(shop.run(durable=Durable("order", book=book)))
     shop.agent.instructions(lambda: 1 / 0)
-    with pytest.warns(AgentbookWarning, match="not checked|other code") as caught:
-        assert asyncio.run(shop.run(durable=Durable("order", book=book, reread=True))) == "go, paid"
-    assert "not checked" in str(caught[0].message)
+    with pytest.raises(AnswerInDoubt, match=r"(?s)now raises ZeroDivisionError.*keep=True"):
+        asyncio.run(shop.run(durable=Durable("order", book=book, reread=True)))
+    for options in ({"keep": True}, {"reread": True}):
+        with pytest.warns(AgentbookWarning, match="other code"):
+            assert asyncio.run(shop.run(durable=Durable("order", book=book, **options))) == "go, paid"

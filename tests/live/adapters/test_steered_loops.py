@@ -225,8 +225,11 @@ def test_an_effect_needs_an_approval_if_the_loop_no_longer_reaches_its_steer(des
     run.resume()
     (approval,) = run.pending(DEADLINE)
     assert (HALF in approval.prompt, desk.paid) == (True, [])
-    with pytest.warns(AgentbookWarning, match=f"{HALF}.*send it again"):
-        assert (run.approve(approval.subject), run.wait())[1] == "Done."
+    run.approve(approval.subject)
+    (question,) = run.pending(DEADLINE)
+    assert HALF in question.prompt
+    run.answer(question.subject, "continue")
+    assert run.wait() == "Done."
 
 
 def test_an_unknown_outcome_in_a_callback_halts_the_conversation_and_does_not_end_it(desk):
@@ -336,12 +339,33 @@ def test_a_loop_that_resumes_from_its_own_checkpoint_does_not_get_a_steer_again(
     with pytest.raises(openai.BadRequestError):
         resume()
     desk.steers.append("Be brief.")
-    if is_named:
-        resume()
-    else:
-        with pytest.warns(AgentbookWarning, match=r"steers\(len\(messages\)\)"):
-            resume()
+    resume()
     assert desk.told[-1] == [*STEERED, "lookup()", "lost", "Be brief."]
+
+
+@pytest.mark.parametrize("problem", ["lacks", "again"])
+def test_a_loop_stops_before_a_new_request_if_its_checkpoint_has_lost_or_repeated_a_steer(desk, problem):
+    def resume(keep=False):
+        with journaled("r", keep=keep):
+            desk.loop([*checkpoint])
+
+    def start():
+        if problem == "again":
+            desk.judge(ASK)
+            desk.book.get("r").steer(desk.steers.pop())
+        desk.loop(saved)
+
+    saved = [_user(ASK)]
+    desk.endings.append(Refusal(400))
+    with pytest.raises(openai.BadRequestError), journaled("r"):
+        start()
+    checkpoint = saved[:3] if problem == "lacks" else saved
+    sent = len(desk.told)
+    with pytest.raises(agentbook.AnswerInDoubt, match=f"{problem}.*{HALF}|{HALF}.*{problem}"):
+        resume()
+    assert len(desk.told) == sent
+    if problem == "again":
+        resume(keep=True)
 
 
 def test_named_callers_keep_their_steers_in_whichever_order_they_are_replayed(desk):

@@ -1,4 +1,4 @@
-"""A replay repeats what a wrapped tool has changed in the objects that it received, or warns that it cannot."""
+"""A replay repeats what a wrapped tool has changed in the objects that it received, or asks if it cannot."""
 
 import functools
 import json
@@ -16,7 +16,7 @@ from support.providers.script import Answer
 from support.providers.server import ModelServer
 
 import agentbook
-from agentbook import AgentbookWarning, journaled, journaled_tools
+from agentbook import AgentbookWarning, AnswerInDoubt, journaled, journaled_tools
 
 SECRET = "s3cr3t-t0ken-0123"
 
@@ -45,8 +45,8 @@ class Customer:
 def in_block(book):
     """Returns a function that makes calls in a block, after one request."""
 
-    def in_block(*calls, run_id="r"):
-        with journaled(run_id), Setup([], server.url).client(openai.OpenAI) as client:
+    def in_block(*calls, run_id="r", keep=False):
+        with journaled(run_id, keep=keep), Setup([], server.url).client(openai.OpenAI) as client:
             client.chat.completions.create(model="m", messages=[{"role": "user", "content": "Hello."}])
             for call in calls:
                 call()
@@ -55,7 +55,7 @@ def in_block(book):
         yield in_block
 
 
-def wrapped(function):
+def wrapped(function, **options):
     """Return a tool that receives its context as a library passes it: beside the arguments that identify a call."""
 
     class Context:
@@ -64,7 +64,7 @@ def wrapped(function):
     def tool(run, item):
         return function(run.context, item)
 
-    [journaled_tool] = journaled_tools([tool])
+    [journaled_tool] = journaled_tools([tool], **options)
 
     def call(context, item="tea"):
         run = Context()
@@ -126,12 +126,35 @@ def test_calls_that_replay_in_another_order_leave_the_same_state(in_block):
 
 
 @pytest.mark.rule("context-is-restored")
-def test_a_value_that_differs_before_the_call_is_kept_with_a_warning(in_block):
+def test_a_value_that_differs_before_the_call_stops_the_block_until_the_user_accepts_it(in_block):
     in_block(add(Order()))
     order = Order(["coffee"])
-    with pytest.warns(AgentbookWarning, match=r"changed context\.items .* because it had another value before"):
+    with pytest.raises(AnswerInDoubt, match=r"(?s)changed context\.items .* another value before.*keep=True"):
         in_block(add(order))
+    in_block(add(Order()))
+    for keep in (True, False):
+        in_block(add(order), keep=keep)
     assert order.items == ["coffee"]
+
+
+def test_no_new_call_starts_after_a_missing_change(in_block):
+    in_block(add(Order()))
+    other = Order()
+    with pytest.raises(AnswerInDoubt):
+        in_block(add(Order(["coffee"])), add(other, "milk"))
+    assert other.items == []
+
+
+def test_a_read_whose_change_cannot_be_stored_runs_again(in_block):
+    def load(notes, item):
+        notes["locks"].append(threading.Lock())
+        notes["count"] += 1
+
+    read = wrapped(load, read_only=["tool"])
+    for _ in range(2):
+        notes = {"locks": [], "count": 0}
+        in_block(read(notes))
+        assert (len(notes["locks"]), notes["count"]) == (1, 1)
 
 
 @pytest.mark.parametrize(
@@ -144,7 +167,7 @@ def test_a_value_that_differs_before_the_call_is_kept_with_a_warning(in_block):
     ],
     ids=["unserializable", "secret", "credential", "large"],
 )
-def test_a_value_that_cannot_be_stored_is_left_out_with_a_warning(book, in_block, key, value, reason):
+def test_a_first_value_that_cannot_be_stored_is_left_out_with_a_warning(book, in_block, key, value, reason):
     @wrapped
     def note(notes, item):
         notes[key] = value
@@ -168,18 +191,22 @@ def test_objects_that_refer_to_each_other_do_not_hold_up_a_call(in_block):
     for order in orders:
         order.items += orders
     in_block(move({"at": orders[0]}))
-    with pytest.warns(AgentbookWarning, match="a value of type Order cannot be stored"):
+    with pytest.raises(AnswerInDoubt, match="a value of type Order cannot be stored"):
         in_block(move({"at": orders[0]}))
 
 
-def test_a_tool_that_raises_after_a_change_warns_at_once(in_block):
+def test_a_replay_repeats_the_changes_of_a_call_that_has_raised(in_block):
     @wrapped
     def fail(order, item):
         order.items.append(item)
         raise ValueError(item)
 
-    with pytest.warns(AgentbookWarning, match="then raised ValueError"), pytest.raises(ValueError, match="tea"):
-        in_block(fail(Order()))
+    for _ in range(2):
+        order = Order()
+        with pytest.raises((ValueError, agentbook.ToolError), match="tea") as caught:
+            in_block(fail(order))
+        assert order.items == ["tea"]
+        assert "_agentbook_changes" not in vars(caught.value)
 
 
 @dataclass
