@@ -558,7 +558,7 @@ def test_a_check_executes_only_its_own_exchange(book, agent, queued, monkeypatch
     for message in reversed(messages[:-1]):
         assert verdict(book, run, clerk, message).checked.same == ("read",)
         assert log == ["read price"]
-    assert len(set(turns)) == len(turns)
+    assert len(set(turns)) == len(turns) >= len(messages)
 
 
 def test_what_the_code_of_an_earlier_exchange_now_adds_to_its_request_is_found_by_that_exchange(book):

@@ -23,7 +23,7 @@ from langgraph.types import Command
 from llama_index.core import PromptTemplate, SummaryIndex
 from llama_index.core.agent.workflow import AgentWorkflow, FunctionAgent
 from llama_index.core.schema import TextNode
-from llama_index.core.tools import FunctionTool, QueryEngineTool, RetrieverTool
+from llama_index.core.tools import FunctionTool, QueryEngineTool, RetrieverTool, ToolOutput
 from llama_index.core.workflow import Context
 from llama_index.llms.openai import OpenAI
 from pydantic import BaseModel
@@ -32,6 +32,7 @@ from support.providers.script import Answer
 from support.providers.server import ModelServer
 
 from agentbook import AgentbookWarning, ConfigError, journaled, journaled_tools
+from agentbook.adapters.any_library.library_contexts import noted_output
 
 RESERVE = calls(("reserve", {"seat": "12A"}))
 WITHOUT_A_MODEL = pytest.mark.filterwarnings("ignore:.*before any model request")
@@ -273,3 +274,34 @@ def test_smolagents_manages_an_agent_whose_tool_is_a_class(replies):
     replies += [calls(("seating", {"task": "12A"})), RESERVE, done, done]
     assert [in_block(lambda: manager.run("A seat.")) for _ in range(2)] == ["Done.", "Done."]
     assert reserved == ["12A"]
+
+
+# The model learns of a reviewer's edit, whatever form a library gives to a tool's result
+
+NOTE = "A reviewer changed it."
+MESSAGE = ToolMessage("Paid.", tool_call_id="c", artifact=7)
+NOTED = ToolMessage(f"{NOTE}\nPaid.", tool_call_id="c", artifact=7)
+BLOCK = {"type": "text", "text": "Paid."}
+PICTURE = agents.ToolOutputImage(image_url="https://example.com/receipt.png")
+
+
+@pytest.mark.parametrize(
+    ("output", "expected"),
+    [
+        (MESSAGE, NOTED),
+        (Command(update={"messages": [MESSAGE], "paid": 5}), Command(update={"messages": [NOTED], "paid": 5})),
+        ([Command(goto="end"), MESSAGE], [Command(goto="end"), NOTED]),
+        ([Command(update=[("paid", 5)])], [Command(update=[("paid", 5)])]),
+        ([BLOCK], [{"type": "text", "text": NOTE}, BLOCK]),
+        (PICTURE, [agents.ToolOutputText(text=NOTE), PICTURE]),
+        ([PICTURE], [agents.ToolOutputText(text=NOTE), PICTURE]),
+        ([], {"reviewer_note": NOTE, "result": []}),
+    ],
+)
+def test_a_result_that_a_library_interprets_keeps_its_form(output, expected):
+    assert noted_output(output, NOTE) == expected
+
+
+def test_an_output_of_llama_index_keeps_its_raw_value():
+    noted = noted_output(ToolOutput(content="Paid.", tool_name="pay", raw_input={}, raw_output=5), NOTE)
+    assert (noted.content, noted.raw_output) == (f"{NOTE}\nPaid.", 5)
