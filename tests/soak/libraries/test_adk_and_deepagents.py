@@ -29,7 +29,7 @@ from support.library_shop import Crash, calls
 from support.providers.script import Answer, Call
 from support.providers.server import ModelServer
 
-from agentbook import AgentbookWarning, ConfigError, journaled, journaled_tools
+from agentbook import AgentbookWarning, AnswerInDoubt, ConfigError, journaled, journaled_tools
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*EXPERIMENTAL")
 
@@ -174,7 +174,7 @@ def test_adk_artifacts_in_memory_are_saved_again(replies):
 def test_an_adk_artifact_that_is_stored_under_another_session_is_reported(replies, tmp_path):
     replies += [calls(("report", {})), DONE]
     run_adk(reporting_agent(), artifacts=FileArtifactService(tmp_path))
-    with pytest.warns(AgentbookWarning, match=r"Tool report changed artifacts\['a.png'\]"):
+    with pytest.raises(AnswerInDoubt, match=r"Tool report changed artifacts\['a.png'\]"):
         run_adk(reporting_agent(), artifacts=FileArtifactService(tmp_path))
 
 
@@ -182,7 +182,7 @@ def test_an_adk_artifact_of_an_agent_that_is_a_tool_is_reported(replies):
     manager = LlmAgent(name="manager", model=GEMINI, tools=[AgentTool(reporting_agent())])
     replies += [calls(("clerk", {"request": "Report."})), calls(("report", {})), DONE, DONE]
     run_adk(manager)
-    with pytest.warns(AgentbookWarning, match=r"Tool report changed artifacts\['a.png'\]"):
+    with pytest.raises(AnswerInDoubt, match=r"Tool report changed artifacts\['a.png'\]"):
         run_adk(manager)
 
 
@@ -314,7 +314,7 @@ def test_deepagents_gets_back_the_files_that_a_mixed_backend_had_in_memory(repli
 def test_a_file_that_deepagents_has_deleted_from_its_state_is_reported(replies):
     replies += [WRITE, calls(("delete", {"file_path": "/notes.md"})), DONE]
     run_deep()
-    with pytest.warns(AgentbookWarning, match=r"Tool delete changed files\['/notes.md'\]"):
+    with pytest.raises(AnswerInDoubt, match=r"Tool delete changed files\['/notes.md'\]"):
         run_deep()
 
 
