@@ -271,7 +271,7 @@ class Rereads:
             is_dry_run = run.journal.writer.before_call is not None
             if was_accepted or is_stopped or is_dry_run or run.checks.ended:
                 return
-        await self._steps.ask(id_, f'{about} To continue in spite of that, answer "continue".', _CONTINUE)
+        await self._steps.ask(id_, f'Answer "continue" to accept this: {about}', _CONTINUE)
 
     def _is_explained(self, read: RepeatedRead) -> bool:
         """Return True if an equal call has recorded the fresh result on the other side of an effect."""

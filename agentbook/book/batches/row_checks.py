@@ -11,7 +11,7 @@ from agentbook.agents.authoring import BaseAgent, SubAgent
 from agentbook.base.concurrency import for_each
 from agentbook.base.edited_parts import ChangedRead, TryReason
 from agentbook.base.ids import OPENING
-from agentbook.base.notices import loading_display
+from agentbook.base.notices import first_few, loading_display
 from agentbook.book.batches.batch import Batch
 from agentbook.book.checking import CheckResult, check, review
 from agentbook.book.runtime.core import Core
@@ -158,7 +158,9 @@ def refuse_doubts(batch: Batch) -> None:
     """Raise `AnswerInDoubt` if `check_rows` has found rows about which the user must decide."""
     tally = batch.tally
     if tally.doubts:
-        subject = f"In {len(tally.doubts):,} of {len(batch.rows):,} rows of batch {batch.name!r}, the answer"
+        positions = [str(position) for position, row in enumerate(batch.rows) if row.run in tally.doubts]
+        rows = f"{len(tally.doubts):,} of {len(batch.rows):,} rows of batch {batch.name!r}"
+        subject = f"In {rows} (at {first_few(positions, _MOST_SENTENCES)}), the answer"
         raise reviews.refusal(subject, list(tally.doubts), tally.all_doubts, _OPTIONS)
 
 

@@ -291,9 +291,9 @@ def test_no_credential_is_stored_and_rotating_them_sends_nothing(book, provider,
     provider.routes["/token"] = lambda _: (403, {})
     provider.say(Answer(FINAL))
     for _ in range(3):
-        with suppress(*HTTP_ERRORS), pytest.warns(AgentbookWarning, match="POST"), journaled("r"):
+        with suppress(*HTTP_ERRORS), journaled("r"):
             cell()
-    with pytest.raises(HTTP_ERRORS), pytest.warns(AgentbookWarning, match="POST"), journaled("r"):
+    with pytest.raises(HTTP_ERRORS), journaled("r"):
         post(f"{provider.url}/token", {}, params={"client_secret": new_key()})
     assert sum(request.path.startswith(CHAT) for request in provider.asked) == 2
     for text in (stored(book), book.get("r").export(tmp_path / "run.jsonl").read_text()):

@@ -239,9 +239,10 @@ def test_a_block_asks_before_the_request_once_it_is_wrapped(book, office):
         wait_until(lambda: again.done() or book.pending())
         (approval,) = book.pending()
         assert ("outside any tool" in approval.prompt, office.letters) == (True, 1)
-        book.get("letter").approve(approval.subject)
+        book.get("letter").approve(approval.subject, value=None)
         again.result()
-    assert office.letters == 2
+    cell(*journaled_tools([send]))
+    assert office.letters == 1
 
 
 @pytest.mark.parametrize("caller", ["model", "own code", "async code"])

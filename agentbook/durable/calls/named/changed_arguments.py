@@ -161,7 +161,7 @@ class Given:
             return Mutation()
         stored = self._serialized()
         mutation = Mutation(digest=codec.digest(stored))
-        if mutation.get("digest") == self._digest:
+        if mutation.get("digest") == self._digest and not any(_is_reordered(*self._before[key]) for key in changed):
             return Mutation()
         classes = classes_in(stored)
         if classes:
@@ -252,7 +252,7 @@ class Given:
         by_steps = [restored[key] for key in touched if key in restored and not _differs(*restored[key][:2])]
         if any(_mutation_in(each.value).get("execution") != mutation.get("execution") for each in by_steps):
             return False  # neither step has seen the other's change
-        if self._is_as_after(mutation):
+        if (touched or not counts) and self._is_as_after(mutation):  # a digest lacks the order of a dict
             return True
         if not counts or any(other.is_passed and other.has_any(counts) for other in running):
             return False
@@ -374,6 +374,10 @@ def _differs(part: object, copy: Any) -> bool:
     if len(now) != len(copy) or any(map(is_not, now, copy)):
         return True
     return isinstance(now, dict) and any(map(is_not, cast("Items", now).values(), copy.values()))
+
+
+def _is_reordered(part: object, copy: Any) -> bool:
+    return isinstance(part, dict) and list(cast("Items", part)) != list(copy)
 
 
 def _flags_and_strings(owner: object) -> dict[str, object]:

@@ -133,7 +133,7 @@ def test_rows_in_doubt_ask_once_and_nothing_starts_before_the_decision(book):
 
     first = table()
     stock.update(a="empty", b="low", d="full")
-    with pytest.raises(AnswerInDoubt, match="In 2 of 4 rows") as asked:
+    with pytest.raises(AnswerInDoubt, match=r"In 2 of 4 rows.*\(at 0, 1\)") as asked:
         table("abcd")
     assert (sorted(asked.value.runs), logged("request")) == (sorted(first["run"][:2]), [])
     table(keep_old=True)

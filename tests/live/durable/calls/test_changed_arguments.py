@@ -70,6 +70,18 @@ async def test_a_replay_and_a_rerun_fill_the_list_without_calling_the_function(b
     assert calls == [1, 2, 3, 4] * 2
 
 
+def test_a_dict_keeps_the_order_that_a_step_has_given_it(book):
+    def rank(scores):
+        scores["ada"] = scores.pop("ada")
+
+    async def program(run):
+        scores = {"ada": 1, "ben": 2}
+        await run.step("rank", rank, scores)
+        return list(scores)
+
+    assert run_twice(book, program, program).wait() == ["ben", "ada"]
+
+
 def test_the_parts_of_an_argument_keep_their_identity(book):
     def price(orders, state):
         orders.reverse()
