@@ -77,8 +77,8 @@ def _keep_only(run: str, recorded: str, asked: str, lines: list[str], keep: str,
     """Build the error for a recorded result that no override can replace. `keep` introduces the one that keeps it."""
     advice = f"{keep}: {handle_code(run)}.override('renamed', {recorded!r}, {asked!r})"
     if has_ended:
-        fork = f"{handle_code(run)}.fork(at={recorded!r})"
-        advice = f"The run has ended. Call {fork} once, and use the fork's id. {NEW_ID_REPEATS}"
+        call = f"{handle_code(run)}.fork(at={recorded!r})"
+        advice = f"The run has ended. Call {call} once, and use the fork's id. {NEW_ID_REPEATS}"
     error = StepMismatch("\n".join([*lines, advice]), recorded, asked)
     vars(error)["keep_only"] = True  # for `Mismatch.of`
     return error
