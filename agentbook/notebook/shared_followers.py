@@ -27,6 +27,10 @@ class HeldFollowers:
     def __init__(self) -> None:
         self._held: set[RunViews | LiveRuns] = set()
 
+    @property
+    def runs(self) -> list[RunViews]:
+        return [follower for follower in list(self._held) if isinstance(follower, RunViews)]
+
     def of_run(self, run: Run) -> RunViews:
         with _sharing:
             known = _views.setdefault(run.book, {})

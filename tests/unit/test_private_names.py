@@ -140,7 +140,16 @@ OTHERS = {
     "opentelemetry.trace._TRACER_PROVIDER": "`get_tracer_provider` is slow while no provider is set",
 }
 
-OURS = {"_agentbook_usage", "_as_sent", "_events", "_for_provider", "_in_state", "_journaled", "_origins_of"}
+OURS = {
+    "_agentbook_changes",
+    "_agentbook_usage",
+    "_as_sent",
+    "_events",
+    "_for_provider",
+    "_in_state",
+    "_journaled",
+    "_origins_of",
+}
 OURS |= {"_read_for_card", "_read_only_card", "_reported_reasons", "_stopped_ms", "_stream", "_worked_ms"}
 """The package's own names that are used where no class of the module defines them."""
 
