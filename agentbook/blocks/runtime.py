@@ -249,8 +249,8 @@ class BlockRuntime(WorkflowRuntime):
     @override
     def _check_for_edits(self, call: StepCall, step: NamedStep, name: str, *, may_rerun: bool) -> StepCall:
         """Let a safe step run again if its value may be outdated. Ask where a recorded result must stay for now."""
-        value = _earlier_safe_value(call, step) if may_rerun and self.services.undoing is None else None
-        is_replaceable = not (self.checks.ended or step.saga or call.saga)
+        value = _earlier_safe_value(call, step) if self.services.undoing is None else None
+        is_replaceable = may_rerun and not (self.checks.ended or step.saga or call.saga)
         is_uncomparable = _has_only_objects(call)
         if value is not None:
             is_outdated = is_uncomparable or is_lost(value)
@@ -261,6 +261,8 @@ class BlockRuntime(WorkflowRuntime):
                 return self._with_edit(call, value)
             # A rollback must finish. A value without a site is one of version 0.3.0, whose runs continue as before.
             if is_edited and value.block is not None and not self._is_rolled_back(call):
+                if not (may_rerun or self.checks.ended):
+                    raise mismatches.mismatch_of_edited_task(call.name, call.asked)
                 is_kept = _answer_about_edit(call, value, self.facts) == "renamed"
                 return call if is_kept else self._refused(call, mismatches.mismatch_of_fixed_edit)
         execution = execution_behind(call)

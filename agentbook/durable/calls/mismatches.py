@@ -55,6 +55,15 @@ def mismatch_of_fixed_edit(run: str, recorded: str, asked: str, *, has_ended: bo
     return _keep_only(run, recorded, asked, lines, "To keep the recorded result", has_ended=has_ended)
 
 
+def mismatch_of_edited_task(recorded: str, asked: str) -> StepMismatch:
+    """Build the error for a block's edited safe task, on whose recorded value a winner or an order depends."""
+    lines = [
+        f"Task {asked!r} has a result of other code, on which the recorded winner or order depends.",
+        "To execute the new code, give both the task and its group another name. To keep the result, undo the edit.",
+    ]
+    return StepMismatch("\n".join(lines), recorded, asked)
+
+
 def mismatch_of_objects(run: str, recorded: str, asked: str, *, has_ended: bool) -> StepMismatch:
     """Build the error for a block's step that only objects identify, whose attributes are not the recorded ones."""
     lines = [

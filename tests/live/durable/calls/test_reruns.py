@@ -322,3 +322,20 @@ def test_concurrent_steps_do_not_each_record_every_error(book):
     run = book.start(batch)
     run.wait()
     assert sum(len(record.after) for record in run.journal() if isinstance(record, StepAttempt)) == 30
+
+
+@pytest.mark.parametrize("is_race", [True, False])
+async def test_an_edited_task_raises_until_it_and_its_group_have_other_names(book, is_race):
+    async def cell(cents, suffix=""):
+        variables = {}
+        exec(f"def quote():\n    return {cents}", variables)
+        task = Task(f"quote{suffix}", variables["quote"], read_only=True)
+        async with book.run("quotes") as run:
+            if is_race:
+                return [(await run.first_completed(f"offers{suffix}", task)).value]
+            return [done.value async for done in run.as_completed(f"offers{suffix}", task)]
+
+    assert await cell(800) == [800]
+    with pytest.raises(StepMismatch, match="the task and its group"):
+        await cell(1200)
+    assert (await cell(800), await cell(1200, " 2")) == ([800], [1200])
