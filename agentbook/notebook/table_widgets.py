@@ -11,9 +11,7 @@ from agentbook.book import Book, Run
 from agentbook.book.listings import WaitingList
 from agentbook.durable.runs import storage
 from agentbook.live_views.chat_actions import act, act_on_book
-from agentbook.live_views.presenters import (
-    DashboardPresenter,
-)
+from agentbook.live_views.presenters import DashboardPresenter
 from agentbook.notebook.widgets import CardWidget, LiveWidget, RunCard
 from agentbook.views.chat import display as chat_display
 from agentbook.views.dashboard import RunQuery

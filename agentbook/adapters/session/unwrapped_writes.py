@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import cached_property
 
 from agentbook.adapters.session.steps import SessionSteps
 from agentbook.base import codec
@@ -36,7 +37,7 @@ class UnwrappedWrites:
         async with self._admitting:
             if mark in self._admitted:
                 return
-            was_sent = mark in self._of_earlier_executions()
+            was_sent = mark in self._earlier_marks
             is_allowed = await self._steps.on_run_loop(self._is_allowed, mark)
             if await self._steps.on_run_loop(self._is_refused, mark, was_sent=was_sent, is_allowed=is_allowed):
                 raise UsageError(
@@ -61,18 +62,19 @@ class UnwrappedWrites:
         """Return True if a new call may repeat an earlier execution's request, whose function is wrapped now."""
         if self._is_in_memory:
             return False
-        marks = self._of_earlier_executions()
+        marks = self._earlier_marks - self._admitted
         return not all([await self._steps.on_run_loop(self._is_allowed, mark) for mark in marks])
 
     @property
     def _is_in_memory(self) -> bool:
         return isinstance(self._steps.run.journal.writer.connection, ScratchBook)
 
-    def _of_earlier_executions(self) -> set[str]:
+    @cached_property
+    def _earlier_marks(self) -> set[str]:
+        """The marks of earlier executions. This one records none before it has read them."""
         prefix = self._steps.names.scope + UNWRAPPED
         steps = list(self._steps.run.facts.steps.items())
-        recorded = {str(step.value.value) for name, step in steps if step.value and name.startswith(prefix)}
-        return recorded - self._admitted
+        return {str(step.value.value) for name, step in steps if step.value and name.startswith(prefix)}
 
     async def _is_allowed(self, mark: str) -> bool:
         if self._checking is not None:

@@ -35,7 +35,8 @@ def service():
             self.end_headers()
             self.wfile.write(body)
 
-        do_PATCH = do_POST  # noqa: N815 - the name that the server calls
+        def do_PATCH(self):
+            self.do_POST()
 
         def log_message(self, *_):
             pass

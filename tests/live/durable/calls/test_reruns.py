@@ -339,3 +339,19 @@ async def test_an_edited_task_raises_until_it_and_its_group_have_other_names(boo
     with pytest.raises(StepMismatch, match="the task and its group"):
         await cell(1200)
     assert (await cell(800), await cell(1200, " 2")) == ([800], [1200])
+
+
+async def test_an_edited_task_rolls_no_saga_back(book):
+    undone = []
+
+    async def cell(quote):
+        async with book.run("quotes") as run, run.saga() as saga:
+            await saga.do("reserve", int, undo=undone.append)
+            await run.first_completed("offers", Task("quote", quote, read_only=True))
+            raise asyncio.CancelledError  # as the stop button does, which leaves the saga open
+
+    with suppress(asyncio.CancelledError):
+        await cell(lambda: 5)
+    with pytest.raises(StepMismatch, match="the task and its group"):
+        await cell(lambda: 6)
+    assert undone == []
