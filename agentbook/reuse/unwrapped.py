@@ -19,6 +19,9 @@ _HOST = "host "
 _TOOL = "tool "
 _ALLOWED = "agentbook.allowed-host."
 
+ANY_HOST = "host *"
+"""In `Try.unwrapped`, stands for the requests of a try that a version up to 0.3.0 has executed without noting them."""
+
 HOW_TO_WRAP = (
     "Wrap the function that sends it, as in `[send] = journaled_tools([send])`, and name it in read_only= if it only "
     "reads."

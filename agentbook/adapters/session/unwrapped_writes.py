@@ -10,7 +10,7 @@ from agentbook.base import codec
 from agentbook.base.errors import UsageError
 from agentbook.base.ids import root_of
 from agentbook.durable.calls.rereads import Checking
-from agentbook.durable.journal.block_steps import UNWRAPPED
+from agentbook.durable.journal.block_steps import ANSWER, UNWRAPPED
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.runs import storage
 from agentbook.reuse import unwrapped
@@ -37,16 +37,17 @@ class UnwrappedWrites:
         async with self._admitting:
             if mark in self._admitted:
                 return
-            was_sent = mark in self._earlier_marks
+            was_sent = mark in self._earlier_marks or self._has_answered_without_marks
             is_allowed = await self._steps.on_run_loop(self._is_allowed, mark)
-            if await self._steps.on_run_loop(self._is_refused, mark, was_sent=was_sent, is_allowed=is_allowed):
+            is_refused = await self._steps.on_run_loop(self._is_refused, mark, was_sent=was_sent, is_allowed=is_allowed)
+            if was_sent or not (is_refused or self._is_in_memory):
+                await self._steps.record(f"{UNWRAPPED}{codec.digest(mark)[:8]}", mark)
+            if is_refused:
                 raise UsageError(
                     f"A {method} request to {host} was not sent, because no tool wraps it, and an earlier execution "
                     f"may have sent it. {_advice(host)}"
                 )
             self._admitted.add(mark)
-            if was_sent or not self._is_in_memory:
-                await self._steps.record(f"{UNWRAPPED}{codec.digest(mark)[:8]}", mark)
         if not is_allowed:
             warn(
                 f"A {method} request to {host} is not journaled, so this code cannot run again, or recover from a "
@@ -68,6 +69,13 @@ class UnwrappedWrites:
     @property
     def _is_in_memory(self) -> bool:
         return isinstance(self._steps.run.journal.writer.connection, ScratchBook)
+
+    @property
+    def _has_answered_without_marks(self) -> bool:
+        """True for a finished block of a version up to 0.3.0, which may have sent any request."""
+        run = self._steps.run
+        has_answered = f"{self._steps.names.scope}{ANSWER}1" in run.facts.steps
+        return has_answered and not (run.journal.writer.book.escapes or self._is_in_memory)
 
     @cached_property
     def _earlier_marks(self) -> set[str]:
@@ -97,10 +105,9 @@ class UnwrappedWrites:
         root = current.snapshot
         if root.as_try is None:
             return not is_allowed and (was_sent or root.fork is not None)
-        if not is_allowed and (was_sent or turn <= root.as_try.unwrapped.get(mark, -1)):
-            return True
-        await unwrapped.note(connection, root.run, {mark: turn})
-        return False
+        earlier = max(root.as_try.unwrapped.get(each, -1) for each in (mark, unwrapped.ANY_HOST))
+        await unwrapped.note(connection, root.run, {mark: turn})  # even if refused, so that the wrapped request asks
+        return not is_allowed and (was_sent or turn <= earlier)
 
 
 def _advice(host: str) -> str:

@@ -332,3 +332,26 @@ def test_an_original_that_an_earlier_version_has_run_does_not_run_again(book, of
 def test_an_address_is_no_host(book, host):
     with pytest.raises(ConfigError, match="without a scheme or port"):
         book.allow_host(host)
+
+
+@pytest.mark.parametrize("route", ["agent", "block"])
+def test_a_run_of_a_version_that_noted_no_host_does_not_send_its_request_again(book, office, route, monkeypatch):
+    async def nothing(*_, **__):
+        return False
+
+    def cell(text):
+        if route == "agent":
+            return answer(book, office.write, text)
+        with journaled("letter", book=book):
+            return office.write(text)
+
+    with monkeypatch.context() as earlier_version:
+        earlier_version.setattr("agentbook.durable.calls.positional.claiming.escapes_keys", nothing)
+        earlier_version.setattr("agentbook.adapters.session.unwrapped_writes.UnwrappedWrites.admit_request", nothing)
+        cell("Write.")
+    for text in ("Write kindly.", "Write briefly."):
+        with pytest.raises((RunHalted, UsageError), match="was not sent"):
+            cell(text)
+    assert office.letters == 1
+    book.allow_host("127.0.0.1")
+    assert cell("Write.") == "Done."
