@@ -15,15 +15,11 @@ from typing import Any, cast
 
 from pydantic import JsonValue
 
-from agentbook.agents.authoring import Handler, Runnable
 from agentbook.base import codec
 from agentbook.base.codec.exceptions import error_from_stored
 from agentbook.base.errors import ConfigError, NotRecorded, OutcomeUnknown, ToolError
-from agentbook.base.ids import listed_names, root_of
-from agentbook.book import LoadedRun
-from agentbook.book.runtime.loop_thread import call_on_user_loop
+from agentbook.base.ids import listed_names
 from agentbook.durable.calls.gate import Halt, NewCall, NewStep, NewToolCall, Use
-from agentbook.durable.journal.redaction import Redactor
 from agentbook.models import Model, ModelReply, ModelRequest, ScriptedModel, ToolMessage
 from agentbook.models.model import (
     FORCED,
@@ -40,7 +36,7 @@ from agentbook.recordings import environment
 from agentbook.recordings.exchanges import AnyExchange, Exchange, Json, RecordingFile, read
 from agentbook.recordings.matcher import Matcher
 from agentbook.recordings.recorded_model import RecordedModel
-from agentbook.recordings.replayer import differences
+from agentbook.recordings.reused_runs import ReusedRuns
 from agentbook.recordings.stable_ids import StableIds
 from agentbook.views.words import plural
 
@@ -249,29 +245,23 @@ class _FromRecording:
 def _live(file: Path, tools: frozenset[str]) -> Answering:
     recording = RecordingFile(file)
     ids = StableIds()
-    seen: set[str] = set()
+    reused = ReusedRuns()
 
     def on_reply(run: str, model: Model, request: ModelRequest, reply: ModelReply) -> None:
-        seen.add(root_of(run))
+        reused.note_reply(run)
         # Tool results are stored in the following request, so record it whatever the model is.
         if not isinstance(model, ScriptedModel | RecordedModel) or any(spec.name in tools for spec in request.tools):
             recording.add(ids.exchange(Exchange(run, model.name, request, reply)))
 
     def on_outcome(call: BlockCall, outcome: Json) -> None:
-        seen.add(root_of(call.run))
+        reused.note_reply(call.run)
         recording.add(ids.block_exchange(call, outcome))
-
-    def on_attach(run: LoadedRun, code: Runnable, redactor: Redactor) -> None:
-        # A replay reports each reply again. That of a handler could repeat an effect that bypasses the journal.
-        if run.id not in seen and not isinstance(code, Handler):
-            seen.add(run.id)
-            call_on_user_loop(partial(differences, run, code, strict=False, redactor=redactor))
 
     found = recording.exchanges()
     description = f"live · each answer is written to {file.name}"
     if found:
         description += f", which holds {_answers(found)}"
-    return Answering(on_reply=on_reply, on_outcome=on_outcome, on_attach=on_attach, description=description)
+    return Answering(on_reply=on_reply, on_outcome=on_outcome, on_attach=reused.on_attach, description=description)
 
 
 def _names(tools: Iterable[str]) -> str:
