@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import Coroutine
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from agentbook.agents.worker.event_loops import Loops, enter_run
@@ -54,6 +55,7 @@ from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.messages import Message
 from agentbook.jetstream.client.outages import be_patient
 from agentbook.jetstream.client.streams import JOURNAL
+from agentbook.models.model import add_to_recording
 
 _POLL_SECONDS = 0.25
 _MAX_MISSED_POLLS = 8
@@ -68,7 +70,8 @@ class EndedRun:
     def __init__(self, snapshot: RunSnapshot, journal: TurnJournal, status: str, connection: Connection) -> None:
         self.run = snapshot.run
         self.snapshot = snapshot
-        self.runtime = BlockRuntime(journal, RunServices(ended=status))
+        to_recording = partial(add_to_recording, connection, journal.writer.redactor)
+        self.runtime = BlockRuntime(journal, RunServices(ended=status, on_earlier_agent=to_recording))
         self._journal = journal
         self._connection = connection
         self._status = status
@@ -332,6 +335,7 @@ class _BlockTurn(Turn):
         answers = _AwaitedAnswers(self.connection, self.run, MAIN_STEP)
         return replace(
             super()._build_services(),
+            on_earlier_agent=partial(add_to_recording, self.connection, self.redactor),
             deliver_early=answers.deliver_early,
             answers=answers,
             last_answer=answers.last,

@@ -245,23 +245,20 @@ class _FromRecording:
 def _live(file: Path, tools: frozenset[str]) -> Answering:
     recording = RecordingFile(file)
     ids = StableIds()
-    reused = ReusedRuns()
 
     def on_reply(run: str, model: Model, request: ModelRequest, reply: ModelReply) -> None:
-        reused.note_reply(run)
         # Tool results are stored in the following request, so record it whatever the model is.
         if not isinstance(model, ScriptedModel | RecordedModel) or any(spec.name in tools for spec in request.tools):
             recording.add(ids.exchange(Exchange(run, model.name, request, reply)))
 
     def on_outcome(call: BlockCall, outcome: Json) -> None:
-        reused.note_reply(call.run)
         recording.add(ids.block_exchange(call, outcome))
 
     found = recording.exchanges()
     description = f"live · each answer is written to {file.name}"
     if found:
         description += f", which holds {_answers(found)}"
-    return Answering(on_reply=on_reply, on_outcome=on_outcome, on_attach=reused.on_attach, description=description)
+    return Answering(on_reply=on_reply, on_outcome=on_outcome, reused=ReusedRuns(), description=description)
 
 
 def _names(tools: Iterable[str]) -> str:

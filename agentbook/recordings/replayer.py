@@ -1,4 +1,4 @@
-"""Compare the current code with a recorded run, for `agentbook.testing.assert_replays`.
+"""Replay a recorded run with the current code, for `agentbook.testing.assert_replays` and for `reused_runs.py`.
 
 Each turn gets a dry run (`reuse/dry_run.py`), as if its worker had died just before the turn's last record.
 Code that still matches makes no new call, and ends the turn in the same way.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Collection, Iterator
 from contextlib import suppress
 from datetime import datetime
 from typing import Literal, NamedTuple
@@ -18,6 +18,7 @@ from pydantic import JsonValue
 from agentbook.agents.authoring import Agent, BaseAgent, Runnable, SubAgent
 from agentbook.base import codec
 from agentbook.base.clock import SettableClock
+from agentbook.base.differences import first_difference
 from agentbook.base.errors import ConfigError, NotRecorded, ReplayMismatch
 from agentbook.base.settings import Settings
 from agentbook.book import LoadedRun
@@ -47,10 +48,16 @@ _NOTHING_MORE = "nothing more before the end of the turn"
 
 
 class _Drift(NamedTuple):
-    """A difference from the recording. `call` is the position of the call that differs, if that is known."""
+    """A difference from the recording.
+
+    Attributes:
+        call: the position of the call that differs, if that is known.
+        has_committed: True if the turn has ended, and only its outcome differs.
+    """
 
     text: str
     call: str = ""
+    has_committed: bool = False
 
 
 class _RecordedTurn(NamedTuple):
@@ -69,14 +76,14 @@ class _RecordedTurn(NamedTuple):
         return None
 
 
-async def differences(run: LoadedRun, code: Runnable, *, strict: bool, redactor: Redactor | None = None) -> list[str]:
+async def differences(run: LoadedRun, code: Runnable, allowed_hosts: Collection[str], *, strict: bool) -> list[str]:
     """Replay a run and its sub-agents on a `UserLoop`, and describe the first difference in each turn.
 
     With `strict`, model requests and checkpoints must also match. Equal differences are merged.
     """
     places: dict[str, list[str]] = {}
-    async for place, text in _Comparison(run, redactor, strict=strict).drifts(run, code):
-        places.setdefault(text, []).append(place)
+    async for place, drift in _Comparison(run, None, allowed_hosts, strict=strict).drifts(run, code):
+        places.setdefault(drift.text, []).append(place)
     lines: list[str] = []
     for text, (first, *more) in places.items():
         others = f" (and in {len(more)} more turns)" if more else ""
@@ -84,10 +91,22 @@ async def differences(run: LoadedRun, code: Runnable, *, strict: bool, redactor:
     return lines
 
 
+async def early_end(
+    run: LoadedRun, code: Runnable, redactor: Redactor, allowed_hosts: Collection[str], *, since: int
+) -> str:
+    """Replay the turns that end after the sequence `since`. Describe the first that stops early, or return ""."""
+    drifts = _Comparison(run, redactor, allowed_hosts, strict=False).drifts(run, code, since)
+    early = [f"{place}:{drift.text}" async for place, drift in drifts if not drift.has_committed]
+    return early[0] if early else ""
+
+
 class _Comparison:
     """The dry runs of one recorded run and its sub-agents."""
 
-    def __init__(self, root: LoadedRun, redactor: Redactor | None, *, strict: bool) -> None:
+    def __init__(
+        self, root: LoadedRun, redactor: Redactor | None, allowed_hosts: Collection[str], *, strict: bool
+    ) -> None:
+        self._allowed_hosts = allowed_hosts
         self._strict = strict
         self._settings = Settings(max_calls=sys.maxsize).with_environment()
         self._names = Names(self._settings.namespace)
@@ -103,19 +122,21 @@ class _Comparison:
             self._messages[subject] = [Stored(record.seq, subject, record.encode()) for record in run.filled()]
             self._messages |= self._as_message(run.snapshot)
 
-    async def drifts(self, run: LoadedRun, code: Runnable) -> AsyncIterator[tuple[str, str]]:
-        """Yield the place and the text of each difference in a run, and then in its sub-agents."""
+    async def drifts(self, run: LoadedRun, code: Runnable, since: int = 0) -> AsyncIterator[tuple[str, _Drift]]:
+        """Yield each difference in a run with its place, and then those in its sub-agents."""
         if code.name != run.snapshot.type:
             raise ConfigError(f"Cannot replay run {run.id} with {code.name}: it is a run of {run.snapshot.type!r}.")
         agents: dict[str, object] = {}
         for turn in _turns(run.filled()):
+            if turn.fold.upto < since:
+                continue
             dry_run, drift = await self._replay(run, turn, code)
             agents |= dry_run.log.agents[run.id]
             if drift is not None:
                 place = f"call {drift.call}" if drift.call else f"turn {turn.fold.iteration + 1}"
-                yield f"run {run.id}, {place}", drift.text
+                yield f"run {run.id}, {place}", drift
         for child, agent in _sub_agents(run, code, agents):
-            async for found in self.drifts(child, agent):
+            async for found in self.drifts(child, agent, since):
                 yield found
 
     async def _replay(self, run: LoadedRun, turn: _RecordedTurn, code: Runnable) -> tuple[DryRun, _Drift | None]:
@@ -127,6 +148,8 @@ class _Comparison:
         async with dry_run.replayed(lambda: turn.commit is None):
             written = await _first_new_record(book, snapshot)
             drift = await self._changed_request(dry_run) or self._changed_course(run, turn, dry_run, written)
+        if drift is not None and book.misses:  # a block reports a miss only when it is left
+            drift = _changed_field("the model's request", book.misses[0])
         return dry_run, drift
 
     def _book_during(self, snapshot: RunSnapshot, turn: _RecordedTurn) -> ScratchBook:
@@ -134,7 +157,7 @@ class _Comparison:
         subject = self._names.journal(snapshot.run, snapshot.step_name)
         messages[subject] = [stored for stored in messages[subject] if stored.seq <= turn.fold.upto]
         clock = SettableClock(datetime.fromisoformat(turn.at))  # the recorded deadlines may have passed since
-        return ScratchBook(self._settings, clock, messages)
+        return ScratchBook(self._settings, clock, messages, self._allowed_hosts)
 
     def _as_message(self, snapshot: RunSnapshot) -> dict[str, list[Stored]]:
         subject = self._names.run(snapshot.run)
@@ -148,7 +171,7 @@ class _Comparison:
             with requesting_for(dry_run.run.run, self._redactor):
                 await ask(self._model, request, lambda _: None)
         except NotRecorded as error:
-            return _Drift(f" the model's request has changed (recorded → now):\n  {error.changed or error}")
+            return _changed_field("the model's request", error.changed or str(error))
         return None
 
     def _changed_course(
@@ -166,27 +189,44 @@ class _Comparison:
         if turn.commit is None:
             return None  # the recording ends here
         if isinstance(written, Commit):
-            return self._changed_commit(turn.fold, turn.commit, written)
+            drift = self._changed_commit(turn.fold, turn.commit, written)
+            return drift and drift._replace(has_committed=True)
         if written is None or dry_run.held:
             return _between(_NOTHING_MORE, f"the new call {dry_run.held[0]!r}")
         return _between(_NOTHING_MORE, _describe(written))
 
     def _changed_commit(self, fold: Fold, recorded: Commit, written: Commit) -> _Drift | None:
-        outputs = map(codec.with_current_names, (recorded.output, written.output))
-        if recorded.action != written.action or not codec.equal(*outputs):
+        if recorded.action != written.action:
             return _between(_describe(recorded), _describe(written))
-        if self._strict and _state_after(fold, recorded) != _state_after(fold, written):
-            return _between(f"the state {_shown(recorded.state)}", _shown(written.state))
+        before, after = map(codec.with_current_names, (recorded.output, written.output))
+        if not codec.equal(before, after):
+            return _changed_value("output", before, after)
+        if self._strict:
+            before, after = _state_after(fold, recorded), _state_after(fold, written)
+            if codec.canonical(before) != codec.canonical(after):
+                return _changed_value("state", before, after)
         return None
 
 
-def _state_after(fold: Fold, commit: Commit) -> bytes:
+def _changed_value(name: str, recorded: JsonValue, written: JsonValue) -> _Drift:
+    """Show the first field that differs, in the plain values if they do, or else in their serialized types."""
+    difference = first_difference([{name: codec.plain(recorded)}], {name: codec.plain(written)})
+    difference = difference or first_difference([{name: recorded}], {name: written})
+    as_text = first_difference([{name: _json(recorded)}], {name: _json(written)})  # for Python, 1 equals 1.0 and True
+    return _changed_field(f"the {name}", str(difference or as_text))
+
+
+def _changed_field(what: str, difference: str) -> _Drift:
+    return _Drift(f" {what} has changed (recorded → now):\n  {difference}")
+
+
+def _state_after(fold: Fold, commit: Commit) -> JsonValue:
     state = codec.with_current_names(fold.state_after(commit))
     match state:
         case {"history": {"own_list": _, **rest}}:  # a library's messages have random ids. The next requests count
-            return codec.canonical({**state, "history": rest})
+            return {**state, "history": rest}
         case _:
-            return codec.canonical(state)
+            return state
 
 
 def _turns(records: list[Record]) -> Iterator[_RecordedTurn]:
@@ -303,4 +343,8 @@ def _describe(record: Record) -> str:
 
 
 def _shown(value: JsonValue) -> str:
-    return clipped(codec.canonical(value).decode("utf-8", "backslashreplace"), _SHOWN)
+    return clipped(_json(value), _SHOWN)
+
+
+def _json(value: JsonValue) -> str:
+    return codec.canonical(value).decode("utf-8", "backslashreplace")

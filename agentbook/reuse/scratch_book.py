@@ -6,7 +6,7 @@ A second server could not hold the copy, because records refer to each other by 
 from __future__ import annotations
 
 import itertools
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from types import SimpleNamespace
 from typing import cast
 
@@ -22,12 +22,25 @@ FIRST_WRITE = 2**50
 
 
 class ScratchBook:
-    """A book in memory. `copied` holds its initial messages, by subject."""
+    """A book in memory. `copied` holds its initial messages, by subject.
+
+    Attributes:
+        allowed_hosts: the hosts to which a replay may send a write that no tool wraps.
+        misses: for each block that has made another request than the recorded one, the first field that differs.
+    """
 
     max_payload = 2**20
     server_instance = ""
 
-    def __init__(self, settings: Settings, clock: Clock, copied: Mapping[str, Sequence[Stored]]) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        clock: Clock,
+        copied: Mapping[str, Sequence[Stored]],
+        allowed_hosts: Collection[str] = (),
+    ) -> None:
+        self.allowed_hosts = allowed_hosts
+        self.misses: list[str] = []
         self.settings = settings
         self.names = Names(settings.namespace)
         self.clock = clock

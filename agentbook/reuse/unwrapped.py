@@ -45,20 +45,32 @@ async def note(connection: Connection, run: str, marks: Mapping[str, int]) -> No
     await storage.amend(connection, run, lambda it: it.model_copy(update={"unwrapped": merged(it.unwrapped, marks)}))
 
 
-async def allow_host(connection: Connection, host: str, *, allowed: bool = True) -> None:
-    """Declare for the whole book that requests to a host may be sent again, or take that back."""
+def check_host(host: str) -> str:
+    """Return a host's name as requests have it. Raises `ConfigError` for anything else, such as a URL."""
     if not isinstance(host, str) or not re.fullmatch(r"[\w.-]+|[0-9a-fA-F]*:[0-9a-fA-F.]*:[0-9a-fA-F.:]*", host):  # pyright: ignore[reportUnnecessaryIsInstance] - user code
         raise ConfigError(f'Invalid host {host!r:.80}: expected a name without a scheme or port, as in "example.com".')
-    entry = {_ALLOWED + host.lower(): "yes" if allowed else "no"}
+    return host.lower()
+
+
+async def allow_host(connection: Connection, host: str, *, allowed: bool = True) -> None:
+    """Declare for the whole book that requests to a host may be sent again, or take that back."""
+    entry = {_ALLOWED + check_host(host): "yes" if allowed else "no"}
     if not entry.items() <= (await streams.notes(connection)).items():  # each row of a batch allows the same host
         await streams.note(connection, entry)
+
+
+async def allowed_hosts(connection: Connection) -> set[str]:
+    notes = await streams.notes(connection)
+    return {
+        name.removeprefix(_ALLOWED) for name, value in notes.items() if name.startswith(_ALLOWED) and value == "yes"
+    }
 
 
 async def not_allowed(connection: Connection, marks: Iterable[str]) -> list[str]:
     """Return the marks, except those of allowed hosts."""
     marks = list(marks)
-    notes = await streams.notes(connection) if marks else {}
-    return [mark for mark in marks if notes.get(_ALLOWED + mark.removeprefix(_HOST)) != "yes"]
+    allowed = await allowed_hosts(connection) if marks else ()
+    return [mark for mark in marks if mark.removeprefix(_HOST) not in allowed]
 
 
 def how_to_allow(host: str) -> str:

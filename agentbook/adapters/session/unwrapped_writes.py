@@ -85,11 +85,10 @@ class UnwrappedWrites:
         return {str(step.value.value) for name, step in steps if step.value and name.startswith(prefix)}
 
     async def _is_allowed(self, mark: str) -> bool:
-        if self._checking is not None:
-            book = self._checking.book
-        else:
-            book = None if self._is_in_memory else self._steps.run.journal.writer.connection
-        return book is not None and not await unwrapped.not_allowed(book, [mark])
+        book = self._steps.run.journal.writer.connection if self._checking is None else self._checking.book
+        if isinstance(book, ScratchBook):
+            return mark in map(unwrapped.host_mark, book.allowed_hosts)
+        return not await unwrapped.not_allowed(book, [mark])
 
     async def _is_refused(self, mark: str, *, was_sent: bool, is_allowed: bool) -> bool:
         """Decide about a request, and mark a try that sends it."""
@@ -98,8 +97,10 @@ class UnwrappedWrites:
         if self._checking is not None and not is_allowed:
             self._checking.unwrapped[mark] = turn
             return True
+        if self._is_in_memory:  # a test, or the recording of a finished run, has no effects
+            return not is_allowed
         connection = run.journal.writer.connection
-        current = None if self._is_in_memory else await storage.load(connection, root_of(run.id))
+        current = await storage.load(connection, root_of(run.id))
         if current is None:
             return False
         root = current.snapshot

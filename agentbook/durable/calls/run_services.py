@@ -93,6 +93,7 @@ class RunServices:
         sagas: None for a run that only its holder can end.
         agents: returns the runner of child agents. Like `turn`, it is None if no new call can start.
         on_agent: called with the step's name and the agent of each `run.agent`, also in a replay.
+        on_earlier_agent: awaited with the child's id and the agent, if an earlier execution has started that child.
         undoing: the reason if the run is being rolled back. No new call starts then.
         prefix: prepended to the name of each step, sleep and question: in a tool, its call's key and a slash.
         unsafe_tool: the name of the enclosing unsafe tool, in which waits and unsafe steps are not allowed.
@@ -110,6 +111,7 @@ class RunServices:
     sagas: SagaPort | None = None
     agents: Callable[[], AgentsPort] | None = None
     on_agent: Callable[[str, AgentLike], None] = lambda _name, _agent: None
+    on_earlier_agent: Callable[[str, AgentLike], Awaitable[None]] | None = None
     turn: TurnPort | None = None
     undoing: ErrorInfo | None = None
     prefix: str = ""

@@ -59,6 +59,9 @@ async def outcome(
     """Run a call's agent to its end, and `wait` whenever it is blocked. Call it inside `active_call`."""
     try:
         step = steps.facts.steps.get(call.name)
+        child = step and step.marker and step.marker.child
+        if child and call.agent is not None and steps.services.on_earlier_agent is not None:
+            await steps.services.on_earlier_agent(child, call.agent)
         if step is not None and step.final_record is None:
             # Release recorded results first: one may be the timeout that cancelled this call before.
             seq = step.error.seq if step.error else pausing.journal.writer.fold.upto + 1
