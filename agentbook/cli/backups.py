@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import shlex
 from collections.abc import AsyncGenerator
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import Annotated
 
@@ -17,9 +17,9 @@ import typer
 from agentbook.base.errors import UsageError
 from agentbook.base.settings import Settings
 from agentbook.book.lifecycle import settle_copy
-from agentbook.cli.output import Folder, Url, refuse_no_book, say, settings_for, url_for
+from agentbook.cli.output import Folder, Url, book_for, connected, say
 from agentbook.durable.runs import backups
-from agentbook.jetstream.client.connection import Connection, connect, parse
+from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.streams import REPLICAS
 from agentbook.jetstream.server import embedded
 from agentbook.views.words import plural
@@ -48,8 +48,7 @@ def restore(
 ) -> None:
     """Restore a backup to a folder or a server. Unfinished runs are suspended until you resume them."""
     contents = backups.contents_of(file)
-    settings = settings_for(folder)
-    server = url_for(folder, url)
+    settings, server = book_for(folder, url, new=True)
     if settings.namespace != contents.namespace:
         raise UsageError(
             f"The backup has a different namespace. Set AGENTBOOK_NAMESPACE={contents.namespace or ''} to restore it."
@@ -84,29 +83,9 @@ def _place_option(folder: Path | None, url: str | None) -> str:
 
 
 @asynccontextmanager
-async def _connected(settings: Settings, url: str | None) -> AsyncGenerator[tuple[Connection, str]]:
-    """Yield a connection to `url` or the embedded server, and a description of its location."""
-    async with AsyncExitStack() as held:
-        if url is None:
-            lease = embedded.acquire(settings)
-            held.callback(lease.release)
-            target = lease.target
-            place = str(lease.dir)
-        else:
-            target = parse(url)
-            place = target.url
-        connection = await connect(target, settings)
-        held.push_async_callback(connection.close)
-        yield connection, place
-
-
-@asynccontextmanager
 async def existing_book(folder: Path | None, url: str | None) -> AsyncGenerator[tuple[Connection, str]]:
-    settings = settings_for(folder)
-    url = url_for(folder, url)
-    if url is None:
-        refuse_no_book(settings)
-    async with _connected(settings, url) as (connection, place):
+    settings, url = book_for(folder, url)
+    async with connected(settings, url) as (connection, place):
         await backups.check_book(connection, place)
         if url is None:
             await settle_copy(connection)
@@ -117,7 +96,7 @@ async def existing_book(folder: Path | None, url: str | None) -> AsyncGenerator[
 async def _destination(
     settings: Settings, url: str | None, replicas: int | None
 ) -> AsyncGenerator[tuple[Connection, str]]:
-    async with _connected(settings, url) as (connection, place):
+    async with connected(settings, url) as (connection, place):
         if replicas is None:
             replicas = (settings.replicas or REPLICAS) if "cluster" in connection.server_info else 1
         connection.settings = settings.replace(replicas=replicas)

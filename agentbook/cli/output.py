@@ -5,13 +5,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
 import json
 import logging
+import shlex
 import traceback
-from collections.abc import Callable, Collection, Generator, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, Callable, Collection, Generator, Iterator
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import asdict, is_dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -22,13 +24,17 @@ from pydantic import BaseModel
 from rich.console import Console
 from rich.text import Text
 
-from agentbook.base.errors import AgentbookError, UsageError
+from agentbook.base.errors import AgentbookError, ConfigError, UsageError
 from agentbook.base.notices import ESCAPES, one_message, printable, redacted
-from agentbook.base.settings import Settings, server_url
+from agentbook.base.settings import DEFAULT_FOLDER, Settings, server_url
 from agentbook.book import Book, Run
 from agentbook.book import open as open_book
 from agentbook.book.commands.options import Options
 from agentbook.book.runtime import code_loading
+from agentbook.book.second_book import other_book, with_checked_folder
+from agentbook.durable.runs.backups import check_book
+from agentbook.jetstream.client.connection import Connection, connect, parse
+from agentbook.jetstream.server import embedded
 from agentbook.jetstream.server.folder import Folder as EmbeddedFolder
 
 BAD_NEWS = 1
@@ -116,14 +122,17 @@ def short_duration(time: timedelta) -> str:
 
 
 def settings_for(folder: Path | None) -> Settings:
-    settings = Settings().with_environment()
     if folder is None:
-        return settings
+        return Settings().with_environment()
+    settings = Settings(dir=folder).with_environment()
     # Also accept the parent folder, which contains the user's notebooks.
-    within = folder / settings.dir.name
-    if EmbeddedFolder(within).holds_book():
-        return settings.replace(dir=within)
-    return settings.replace(dir=folder)
+    name = DEFAULT_FOLDER.name
+    with suppress(ConfigError):  # the option wins over an invalid AGENTBOOK_DIR
+        name = Settings().with_environment().dir.name
+    for within in (settings.dir / name, settings.dir / DEFAULT_FOLDER):
+        if EmbeddedFolder(within).holds_book():
+            return settings.replace(dir=within)
+    return settings
 
 
 def url_for(folder: Path | None, url: str | None) -> str | None:
@@ -131,15 +140,68 @@ def url_for(folder: Path | None, url: str | None) -> str | None:
     return server_url(url or None, settings_for(folder))
 
 
-@contextmanager
-def opened(folder: Path | None, url: str | None, *, new: bool = False) -> Generator[Book]:
-    """Open the book for a command. Unless `new` is set, raise `UsageError` if the folder has no book."""
+def book_for(folder: Path | None, url: str | None, *, new: bool = False) -> tuple[Settings, str | None]:
+    """Return the settings and the URL of a command's book.
+
+    Raises:
+        UsageError: The folder has no book, and `new` is not set.
+        ConfigError: The command would create a second book in a project.
+    """
     settings = settings_for(folder)
     url = url_for(folder, url)
-    if url is None and not new:
-        refuse_no_book(settings)
-    with open_book(url, settings=settings) as book:
-        yield book
+    if url is not None:
+        return settings, url
+    if not (new or EmbeddedFolder(settings.dir).holds_book()):
+        raise UsageError(f"No book found in {EmbeddedFolder(settings.dir).path}. {how_to_find_book(settings)}")
+    return with_checked_folder(settings, is_command=True), None
+
+
+def how_to_find_book(settings: Settings) -> str:
+    """Return the advice for a command whose folder has no book."""
+    other = other_book(settings)
+    if other is not None:
+        return f"This project has one in {other}. To use it, add `--dir {shlex.quote(str(other))}`."
+    nearby = sorted(EmbeddedFolder(settings.dir).path.parent.glob(f"*/{DEFAULT_FOLDER}"))
+    example = f" (such as {nearby[0].parent})" if nearby else ""
+    return (
+        f"Change to the folder of your notebook or script{example}, or pass --dir. A book is created by the first "
+        "run, or by `agentbook server up`."
+    )
+
+
+@asynccontextmanager
+async def connected(settings: Settings, url: str | None) -> AsyncGenerator[tuple[Connection, str]]:
+    """Yield a connection to `url` or the embedded server, and a description of its location."""
+    async with AsyncExitStack() as held:
+        if url is None:
+            lease = embedded.acquire(settings)
+            held.callback(lease.release)
+            target = lease.target
+            place = str(lease.dir)
+        else:
+            target = parse(url)
+            place = target.url
+        connection = await connect(target, settings)
+        held.push_async_callback(connection.close)
+        yield connection, place
+
+
+async def require_book(settings: Settings, url: str | None) -> None:
+    """Raise `UsageError` if the server has no book in the namespace. Opening it would create an empty one."""
+    async with connected(settings, url) as (connection, place):
+        await check_book(connection, place)
+
+
+@contextmanager
+def opened(folder: Path | None, url: str | None, *, new: bool = False) -> Generator[Book]:
+    """Open the book for a command. Unless `new` is set, raise `UsageError` if it does not exist."""
+    settings, url = book_for(folder, url, new=new)
+    with ExitStack() as held:
+        if url is None:  # so that the server does not stop between the two connections
+            held.callback(embedded.acquire(settings).release)
+        if not new:
+            asyncio.run(require_book(settings, url))
+        yield held.enter_context(open_book(url, settings=settings))
 
 
 def with_book(command: Callable[..., None]) -> Callable[..., None]:
@@ -191,15 +253,3 @@ def _declare_parameters(command: Callable[..., None], parameters: Collection[ins
     """Tell Typer the arguments and options of a command that takes them as ``**keywords``."""
     vars(command)["__signature__"] = inspect.Signature(list(parameters))
     command.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
-
-
-def refuse_no_book(settings: Settings) -> None:
-    if EmbeddedFolder(settings.dir).holds_book():
-        return
-    folder = settings.dir.absolute()
-    nearby = sorted(folder.parent.glob("*/.agentbook"))
-    example = f" (such as {nearby[0].parent})" if nearby else ""
-    raise UsageError(
-        f"No book found in {folder}. Change to the folder of your notebook or script{example}, or pass "
-        "--dir. A book is created by the first run, or by `agentbook server up`."
-    )

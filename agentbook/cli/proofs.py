@@ -17,7 +17,7 @@ from agentbook.book.commands import operations
 from agentbook.book.commands.typed_answers import TypedText
 from agentbook.book.proofs import keys, verification
 from agentbook.book.run import execute
-from agentbook.cli.output import AsJson, Folder, as_json, bad_news, say, say_lines, settings_for
+from agentbook.cli.output import AsJson, Folder, as_json, bad_news, book_for, say, say_lines, settings_for
 
 _CALL = "The call's position, key or name. Without it, the end of the run is proved."
 _ARGUMENTS = 'Also verify a step\'s arguments: a JSON list, or {"args": [...], "kwargs": {...}}.'
@@ -85,6 +85,7 @@ def key(
     """Print the public key that verifies this book's proofs. The signing key is created on first use."""
     settings = settings_for(folder)
     if new or not keys.Keyring.load(settings).trusted:
+        settings, _ = book_for(folder, None, new=new or not every)  # `--all` alone only reads
         path = keys.create_key(settings, name or keys.DEFAULT_NAME)
         typer.echo(f"Created the signing key {path}. Keep it secret. Runs are now sealed as they end.", err=True)
     elif name is not None:

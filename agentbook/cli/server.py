@@ -20,10 +20,23 @@ from agentbook.base import system
 from agentbook.base.errors import ConfigError, MissingExtra, ServerError, UsageError
 from agentbook.base.file_writing import FileKind, user_file
 from agentbook.base.ids import text_token
-from agentbook.base.settings import Settings
+from agentbook.base.settings import DEFAULT_FOLDER, Settings
 from agentbook.book.monitoring.diagnosis import count_runs, examine_runs
 from agentbook.cli.backups import existing_book
-from agentbook.cli.output import BAD_NEWS, AsJson, Folder, Url, as_json, opened, say, settings_for, url_for
+from agentbook.cli.output import (
+    BAD_NEWS,
+    AsJson,
+    Folder,
+    Url,
+    as_json,
+    book_for,
+    how_to_find_book,
+    opened,
+    require_book,
+    say,
+    settings_for,
+    url_for,
+)
 from agentbook.durable.runs.status_words import status_word
 from agentbook.jetstream import doctor as jetstream_doctor
 from agentbook.jetstream.client.connection import Connection, parse
@@ -70,7 +83,7 @@ def down(
 def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
     """Show the server's state, its clients, the runs by status, and why runs are not progressing.
 
-    Exit 1 if a run is halted or a check fails, or 2 if the external server is unreachable.
+    Exit 1 if a run is halted or a check fails, or 2 if there is no book or the external server is unreachable.
     """
     counts: dict[str, int] = {}
 
@@ -78,8 +91,7 @@ def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None
         counts.update(await count_runs(connection))
         return await examine_runs(connection)
 
-    settings = settings_for(folder)
-    url = url_for(folder, url)
+    settings, url = book_for(folder, url)
     checks = asyncio.run(jetstream_doctor.doctor(settings, url, more=examine))
     failed = {check.name for check in checks if check.verdict == "fail"}
     facts: dict[str, object] = {}
@@ -91,6 +103,8 @@ def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None
         lines = [f"{facts['url']}  external server, reachable; run `agentbook doctor` for details"]
     elif "supervisor" not in failed:
         facts, lines = _embedded_status(settings)
+    if lines and not (failed or counts):  # the server responds, but may lack the streams
+        asyncio.run(require_book(settings, url))
     if not lines and not failed:
         lines = [f"no server runs in {settings.dir}; `agentbook server up` starts it, and so does opening a book"]
         checks += _examine_offline(settings, examine)
@@ -140,24 +154,28 @@ def _examine_offline(settings: Settings, examine: jetstream_doctor.Examine) -> l
         async with existing_book(settings.dir, None) as (connection, _):
             return [check for check in await examine(connection) if check.verdict == "fail"]
 
-    if not EmbeddedFolder(settings.dir).holds_book():
-        return []
     try:
         return asyncio.run(failures())
-    except UsageError:  # the server has been started, but no book was ever opened on it
-        return []
     finally:
         with suppress(UsageError):  # another process has opened the book meanwhile
             embedded.down(settings)
 
 
 def doctor(folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
-    """Check the machine, the folder, the server, its streams and the runs. Exit 1 if a check fails."""
+    """Check the machine, the folder, the server, its streams and the runs.
+
+    Exit 1 if a check fails, or if the folder has no book.
+    """
     settings = settings_for(folder)
     checks = asyncio.run(jetstream_doctor.doctor(settings, url_for(folder, url), more=examine_runs))
     is_stopped = any(check.name == "supervisor" and check.verdict == "warn" for check in checks)
-    if is_stopped and EmbeddedFolder(settings.dir).holds_book():
+    book = EmbeddedFolder(settings.dir)
+    if is_stopped and book.holds_book():
         checks = _check_offline(settings)
+    elif is_stopped:
+        checks = [check for check in checks if check.name != "supervisor"]
+        advice = how_to_find_book(settings)
+        checks.append(jetstream_doctor.Check("book", "fail", f"No book found in {book.path}", advice))
     if json:
         as_json(checks)
     else:
@@ -198,7 +216,10 @@ def lab(
         raise MissingExtra("agentbook lab", "lab")
     from jupyter_core.paths import jupyter_runtime_dir
 
+    has_only_lessons = folder is None or not any(folder.rglob("*.ipynb"))
     place = prepared(folder)
+    if has_only_lessons:
+        _reserve_books(place)
     runtime = Path(jupyter_runtime_dir())
     runtime.mkdir(mode=0o700, parents=True, exist_ok=True)
     system.activate_environment(runtime / f"agentbook-{text_token(sys.executable)}")
@@ -238,6 +259,13 @@ def prepared(folder: Path | None) -> Path:
         if source.suffix == ".ipynb":
             _trust(copy)
     return place
+
+
+def _reserve_books(place: Path) -> None:
+    """Give each folder of lessons a default book of its own, even if a folder above it has one."""
+    for notebook in (*place.glob("*.ipynb"), *place.glob("[!.]*/*.ipynb")):
+        with suppress(ServerError):  # opening the book reports that
+            EmbeddedFolder(notebook.parent / DEFAULT_FOLDER).prepare()
 
 
 def _trust(notebook: Path) -> None:

@@ -29,7 +29,7 @@ from agentbook.book import open as open_book
 from agentbook.book.lifecycle import lingering
 from agentbook.book.runtime.code_loading import load_source
 from agentbook.book.waiting import breakpoints
-from agentbook.cli.output import BAD_NEWS, NOT_DONE, Folder, Url, fail, log_to_stderr, say, settings_for, url_for
+from agentbook.cli.output import BAD_NEWS, NOT_DONE, Folder, Url, book_for, fail, log_to_stderr, say
 from agentbook.views.words import plural
 
 _HOOK_VARIABLES = ("WEBHOOK_URL", "WEBHOOK_SECRET", "HOOK")
@@ -94,10 +94,10 @@ def worker(
         served, lacking = _select(source, types)
         log_to_stderr()
         breakpoints.skip_without_keyboard()
-        settings = settings_for(folder)
+        settings, url = book_for(folder, url, new=True)
         settings = settings.replace(concurrency=concurrency or settings.concurrency)
         stops = held.enter_context(Stops())
-        book = held.enter_context(open_book(url_for(folder, url), settings=settings, engine=engine))
+        book = held.enter_context(open_book(url, settings=settings, engine=engine))
         book.register(*served)
         add_hooks(book)
         on_failed_start.pop_all()

@@ -37,6 +37,7 @@ from agentbook.book import open as open_book
 from agentbook.book.commands import operations
 from agentbook.book.initial_state import InitialState
 from agentbook.book.run import execute
+from agentbook.book.second_book import with_checked_folder
 from agentbook.book.starting import check_startable
 from agentbook.cell_identity.origin import here
 from agentbook.crashlab.faults import Fault, parse_fault
@@ -281,6 +282,8 @@ def holder(
     if isinstance(fault, str):
         fault = parse_fault(fault)
     settings, url = where(settings, url)
+    if url is None:
+        settings = with_checked_folder(settings)
     if fault is not None and fault.kind == "stall":
         # One task at a time, so that the suspended process has no open pull that could receive the takeover task.
         settings = settings.replace(concurrency=1)

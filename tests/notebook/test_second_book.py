@@ -7,8 +7,6 @@ from support.kernels import Kernel
 
 import agentbook
 from agentbook.base.settings import Settings
-from agentbook.book.second_book import announce_second_book
-from agentbook.crashlab.notebook_outputs import comparable
 from agentbook.jetstream.server import embedded
 
 
@@ -30,22 +28,33 @@ def kernel_below(project):
     embedded.down(Settings(dir=kernel.folder / ".agentbook"), force=True)
 
 
-@pytest.mark.rule("a-second-book-is-announced")
-def test_a_cell_names_both_books_once_and_its_advice_opens_the_other(project, kernel_below):
+@pytest.mark.rule("no-second-default-book")
+def test_a_cell_names_both_books_and_each_advice_opens_one(project, kernel_below):
     kernel = kernel_below
-    kernel.execute("%load_ext agentbook\nimport logging\nlogging.basicConfig(filename='log.txt')")
-    notice = kernel.execute("%runs").text
-    assert f"new book in {kernel.folder / '.agentbook'}." in notice
-    assert f"the book in {project / '.agentbook'}," in notice
-    assert kernel.value("len(book.runs())") == "0"
-    assert comparable("%runs", [{"output_type": "stream", "text": notice}]) == [], "nbval's book is never announced"
+    kernel.execute("%load_ext agentbook")
+    refusal = kernel.execute("%runs").text
+    assert f"in {kernel.folder / '.agentbook'}, because this project has one in {project / '.agentbook'}." in refusal
+    assert not (kernel.folder / ".agentbook").exists()
 
-    down, up = re.findall("`(.*?)`", notice)
-    kernel.execute(down)
-    assert "new book" not in kernel.execute("%runs").text
-    kernel.execute(down)
-    assert "new book" not in kernel.execute(up).text
+    shared, separate = re.findall("`(%agentbook up .*?)`", refusal)
+    assert shared == "%agentbook up --dir ../../.agentbook"
+    for _run_all in range(2):
+        assert not kernel.execute(f"{shared}\n%cd {project.anchor}").errors
     assert kernel.value("book.get('old').wait()") == "'Hello.'"
+
+    kernel.execute(f"%agentbook down\n%cd -q '{kernel.folder}'\n{separate}\n%agentbook down")
+    assert "No runs" in kernel.execute("%runs").text, "the choice is needed only once"
+
+
+@pytest.mark.rule("no-second-default-book")
+def test_a_notebook_that_has_changed_its_directory_is_refused(project, tmp_path):
+    kernel = Kernel(project, AGENTBOOK_DIR="").start()
+    try:
+        refusal = kernel.execute(f"%load_ext agentbook\n%cd {tmp_path}\n%runs").text
+        kernel.execute(re.findall("`(%agentbook up .*?)`", refusal)[0])
+        assert kernel.value("book.get('old').wait()") == "'Hello.'"
+    finally:
+        kernel.stop()
 
 
 @pytest.mark.rule("no-default-book-after-a-failed-open")
@@ -60,18 +69,3 @@ def test_a_book_that_fails_to_open_is_not_replaced_by_the_default_one(tmp_path):
     finally:
         kernel.stop()
         embedded.down(Settings(dir=tmp_path / "store"), force=True)
-
-
-@pytest.mark.rule("a-second-book-is-announced")
-def test_a_script_is_told_unless_it_names_its_book(project, monkeypatch, caplog):
-    (project / "jobs" / ".agentbook").mkdir(parents=True)  # a folder without a book is passed over
-    (project / "jobs" / "daily").mkdir()
-    monkeypatch.chdir(project / "jobs" / "daily")
-    monkeypatch.setenv("AGENTBOOK_DIR", ".agentbook")
-    announce_second_book(Settings().with_environment())
-    monkeypatch.delenv("AGENTBOOK_DIR")
-    announce_second_book(Settings(dir=".agentbook"))
-    assert caplog.messages == []
-
-    announce_second_book(Settings())
-    assert "set AGENTBOOK_DIR=../../.agentbook" in caplog.text

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from agentbook.base.settings import Settings, server_url
 from agentbook.book.proofs.seals import check_seal
 from agentbook.book.reading.outcome import check_tree
+from agentbook.book.second_book import with_checked_folder
 from agentbook.durable.journal.check import CheckReport
 from agentbook.durable.runs import storage
 from agentbook.jetstream.client import streams
@@ -26,7 +27,7 @@ def audit(settings: Settings) -> None:
     url = server_url(None, settings)
     lease = None
     if url is None:
-        lease = embedded.acquire(settings)
+        lease = embedded.acquire(with_checked_folder(settings))
         target = lease.target
     else:
         target = parse(url)

@@ -15,12 +15,16 @@ from typing import Any, cast
 
 from agentbook.base.codec.class_names import NOTEBOOK, served
 from agentbook.base.errors import ConfigError
+from agentbook.base.user_files import file_of
 
 TAG = "agentbook"
 """A worker executes only the notebook cells with this tag."""
 
 _MAGIC = re.compile(r"^\s*(?:[\w.,\s]+=\s*)?(%{1,2}\w+|!{1,2}\s*\S+|\?{1,2}\w+)|^\s*([\w.%]+\?{1,2})\s*$")
+_LOAD_EXTENSION = re.compile(r"(\s*)%(?:re)?load_ext\s+agentbook\s*(#.*)?")
 
+loaded_files: list[str] = []
+"""The files that this process has loaded as a worker."""
 
 _loading: ContextVar[str] = ContextVar("loading", default="")
 
@@ -44,6 +48,8 @@ def load_source(source: str) -> dict[str, object]:
     try:
         module = _loaded(source)
         served.append(module.__name__)
+        is_file = source.endswith((".ipynb", ".py"))
+        loaded_files.append(str(Path(source).absolute()) if is_file else file_of(module))
         return dict(vars(module))
     finally:
         _loading.reset(token)
@@ -82,26 +88,40 @@ def tagged_cells(path: Path) -> dict[int, str]:
             f"No cell of {path.name} is tagged {TAG!r}, and a worker executes only tagged cells. Tag the cells that "
             "define tools and agents. In JupyterLab: Property Inspector (the gear icon), Cell Tags, Add Tag."
         )
-    for number, text in cells.items():
-        _refuse_magics(f"{path.name}, cell {number}", text)
-    return cells
+    return {number: _plain_python(f"{path.name}, cell {number}", text) for number, text in cells.items()}
 
 
-def _refuse_magics(cell: str, text: str) -> None:
-    try:
-        ast.parse(text)
-        return
-    except SyntaxError as error:
-        lines = text.splitlines()
-        for number, line in enumerate(lines, start=1):
-            found = _MAGIC.match(line)
-            if found:
-                magic = (found[1] or found[2]).strip()
-                raise ConfigError(
-                    f"{cell}, line {number}: {magic} needs IPython, but a worker executes plain Python. Move it to a "
-                    f"cell without the tag {TAG!r}."
-                ) from None
-        raise ConfigError(f"{cell}, line {error.lineno}: invalid Python: {error.msg}") from None
+def _plain_python(cell: str, text: str) -> str:
+    """Return a cell's code without ``%load_ext agentbook``. Raises `ConfigError` for any other magic."""
+    lines = re.split(r"\r\n?|\n", text)
+    while True:
+        code = "\n".join(lines)
+        try:
+            ast.parse(code)
+        except SyntaxError as error:
+            # The parser finds the line, because a string may contain what looks like a magic.
+            number = min(error.lineno or 1, len(lines))
+            loading = _LOAD_EXTENSION.fullmatch(lines[number - 1])
+            if loading is None:
+                raise _unusable_cell(cell, lines, number, error) from None
+            indentation = loading[1]
+            lines[number - 1] = f"{indentation}pass" if indentation else ""
+        else:
+            return code
+
+
+def _unusable_cell(cell: str, lines: list[str], failed: int, error: SyntaxError) -> ConfigError:
+    # The text below a cell magic is not Python, and the parser may report it first.
+    for number in (failed, *range(1, failed)):
+        line = lines[number - 1]
+        found = _MAGIC.match(line)
+        if found and not _LOAD_EXTENSION.fullmatch(line):
+            magic = (found[1] or found[2]).strip()
+            return ConfigError(
+                f"{cell}, line {number}: {magic} needs IPython, but a worker executes plain Python, and skips only "
+                f"`%load_ext agentbook`. Move it to a cell without the tag {TAG!r}."
+            )
+    return ConfigError(f"{cell}, line {failed}: invalid Python: {error.msg}")
 
 
 def _run_file(path: Path) -> ModuleType:

@@ -29,6 +29,7 @@ from agentbook.durable.runs.pending_items import ASKING
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection, parse
 from agentbook.jetstream.client.outages import be_patient
+from agentbook.jetstream.server.folder import Folder
 from agentbook.views.words import awaits_cell
 
 log = logging.getLogger(__name__)
@@ -152,14 +153,17 @@ def _is_news(core: Core, run: RunSnapshot, reason: Reason) -> bool:
 
 def for_this_book(core: Core, command: str) -> str:
     """Prefix a command with the variables that it needs to find this book from another terminal in this folder."""
-    defaults = Settings().with_environment()
     names = ("dir", "durability", "namespace") if core.embedded else ("namespace",)
-    needed = {name: str(getattr(core.settings, name)) for name in names}
-    needed = {name: value for name, value in needed.items() if value != str(getattr(defaults, name))}
-    url = "" if core.embedded else core.target.url
-    default_url = url_from_environment() or ""
+    needed = {name: str(getattr(core.settings, name) or "") for name in names}
     with suppress(ConfigError):  # an invalid variable names another book, too
-        default_url = parse(default_url).url
+        defaults = Settings().with_environment()
+        defaults = defaults.replace(dir=Folder(defaults.dir).path)
+        needed = {name: value for name, value in needed.items() if value != str(getattr(defaults, name) or "")}
+    url = "" if core.embedded else core.target.url
+    default_url = None
+    with suppress(ConfigError):
+        named = url_from_environment()
+        default_url = parse(named).url if named else ""
     if url != default_url:
         needed["url"] = url
     variables = "".join(system.shell_variable(f"AGENTBOOK_{name.upper()}", value) for name, value in needed.items())

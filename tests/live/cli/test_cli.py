@@ -132,8 +132,6 @@ def test_unknown_outcome_fails_the_status_of_a_stopped_server_and_its_command_na
 
 
 def test_up_status_and_down_start_show_and_stop_the_folders_server(folder):
-    assert "no server runs" in folder("server", "status")
-    assert folder.json("server", "status") is None
     said = folder("server", "up")
     found = folder.json("server", "status")
     assert found["url"] in said
@@ -141,6 +139,7 @@ def test_up_status_and_down_start_show_and_stop_the_folders_server(folder):
     assert str(found["supervisor_pid"]) in folder("server", "status")
     assert folder("server", "down").startswith("stopped the server")
     assert "no server runs" in folder("server", "down")
+    assert "no server runs" in folder("server", "status")
     assert folder.json("server", "status") is None
 
 
@@ -174,10 +173,34 @@ def test_doctor_warns_of_a_closed_book_only_if_a_run_is_unfinished(folder, is_fi
     assert embedded.status(folder.settings) is None
 
 
+@pytest.mark.rule("reading-needs-a-book")
+def test_commands_do_not_create_a_book_in_a_namespace_that_has_none(cli):
+    for command in (["runs"], ["server", "status"], ["runs"]):
+        assert "No book found" in cli(*command, code=2)
+
+
+@pytest.mark.rule("no-second-default-book")
+def test_commands_name_the_projects_book_instead_of_creating_a_second_one(tmp_path, monkeypatch):
+    book = tmp_path / "shop" / ".agentbook"
+    (tmp_path / "shop" / "jobs").mkdir(parents=True)
+    book.mkdir()
+    (book / "supervisor.json").touch()
+    (tmp_path / "shop" / "pay.py").write_text("from agentbook import Agent\nclerk = Agent('clerk', model='test')")
+    cli = Cli(Settings(), AGENTBOOK_DIR="")
+    monkeypatch.chdir(tmp_path / "shop" / "jobs")
+    for command in (["server", "up"], ["proof", "key"], ["pending"]):
+        assert f"add `--dir {book}`" in cli(*command, code=2)
+    monkeypatch.chdir(tmp_path)
+    assert f"add `--dir {book}`" in cli("worker", "shop/pay.py", code=2)
+    assert list(tmp_path.rglob(".agentbook")) == [book]
+
+
+@pytest.mark.rule("reading-needs-a-book")
 def test_only_up_makes_a_book_in_a_folder_that_has_none(tmp_path):
     cli = Cli(Settings(dir=tmp_path / "typo", durability="process", server_grace=0.2))
-    for command in (["runs"], ["show", "r"], ["pending"], ["control", "purge", "--older-than", "1d"]):
-        assert f"No book found in {tmp_path}/typo" in cli(*command, code=2)
+    for command in ("runs", "show r", "control purge --older-than 1d", "server status --json", "proof key --all"):
+        assert f"No book found in {tmp_path}/typo" in cli(*command.split(), code=2)
+    assert f"No book found in {tmp_path}/typo" in cli("doctor", code=1)
     assert not (tmp_path / "typo").exists()
     cli("server", "up")
     assert f"No runs yet in {tmp_path}/typo" in cli("runs")

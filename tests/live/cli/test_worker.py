@@ -15,7 +15,7 @@ from support.processes import wait_until
 
 from agentbook.base.errors import ConfigError, UsageError
 from agentbook.book.run import snapshot_of
-from agentbook.book.runtime.code_loading import load_source
+from agentbook.book.runtime.code_loading import load_source, tagged_cells
 from agentbook.book.runtime.definitions import first_snapshot
 from agentbook.durable.journal.records import Claim
 from agentbook.jetstream.client.streams import HISTORY, TASKS
@@ -177,7 +177,7 @@ def test_of_a_notebook_only_the_tagged_cells_run_and_its_agent_has_the_notebooks
     notebook = a_notebook(
         folder / "agents.ipynb",
         ("raise SystemExit('not this one')", []),
-        (SOURCE, ["agentbook"]),
+        (f"%load_ext agentbook\n{SOURCE}", ["agentbook"]),
         ("%magic", ["other"]),
     )
     run = start("clerk", "hi")
@@ -194,6 +194,8 @@ def test_of_a_notebook_only_the_tagged_cells_run_and_its_agent_has_the_notebooks
         ([("x = 1\n%matplotlib inline\n", ["agentbook"])], r"cell 1, line 2: %matplotlib needs IPython"),
         ([("1", []), ("files = !ls", ["agentbook"])], r"cell 2, line 1: !ls needs IPython"),
         ([("%%turn clerk\nhi", ["agentbook"])], r"%%turn needs IPython"),
+        ([("%load_ext agentbook\n%load_ext autoreload", ["agentbook"])], r"line 2: %load_ext needs IPython"),
+        ([("%%turn clerk\nIt's late", ["agentbook"])], r"line 1: %%turn needs IPython"),
         ([("print?", ["agentbook"])], r"print\? needs IPython"),
         ([("x = (", ["agentbook"])], r"cell 1, line 1: invalid Python"),
         ([("x = 1", [])], "cell of bad.ipynb is tagged 'agentbook'"),
@@ -202,6 +204,12 @@ def test_of_a_notebook_only_the_tagged_cells_run_and_its_agent_has_the_notebooks
 def test_cells_that_a_worker_cannot_execute_are_refused(tmp_path, cells, said):
     with pytest.raises(ConfigError, match=said):
         load_source(str(tmp_path / a_notebook(tmp_path / "bad.ipynb", *cells)))
+
+
+def test_line_that_loads_the_extension_is_skipped_except_in_a_string(tmp_path):
+    cell = "%load_ext agentbook\nif True:\n    %reload_ext agentbook\nhint = '''\n%load_ext agentbook\n'''"
+    a_notebook(tmp_path / "shop.ipynb", (cell, ["agentbook"]))
+    assert tagged_cells(tmp_path / "shop.ipynb") == {1: "\nif True:\n    pass\n" + cell[cell.index("hint") :]}
 
 
 @pytest.mark.parametrize(

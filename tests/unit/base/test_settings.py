@@ -10,7 +10,7 @@ import agentbook
 from agentbook.base.errors import ConfigError
 from agentbook.base.settings import Settings, server_url, url_from_environment
 
-PATH = (Path("a"), "b", Path("b"), [5])
+PATH = (Path("a"), "b", Path("b"), [5, "~no-such-user/x"])
 SECONDS = (7.5, "8", 8.0, ["soon", "0", "inf", True, [1]])
 COUNT = (2, "3", 3, ["2.5", "0", True, [1]])
 SWITCH = (False, "on", True, ["maybe", []])
@@ -69,6 +69,41 @@ def test_url_and_folder_are_one_choice(monkeypatch):
     assert server_url(None, Settings(durability="process").with_environment().replace(ack_wait=5)) == "nats://company"
     assert server_url(None, Settings(dir=".agentbook").with_environment()) is None
     assert server_url("nats://own", Settings()) == "nats://own"
+
+
+@pytest.mark.rule("a-literal-variable-opens-no-book")
+@pytest.mark.parametrize(
+    "text",
+    [
+        *['"store"', "'store'", '"store', "store'", ' "store"\r', "“store”", '""', "/srv/'my store'/book"],
+        *["$HOME/store", "store-${USER}", "$(pwd)/store", "%APPDATA%\\store", "store # the book", "sto\rre"],
+    ],
+)
+def test_folder_that_a_shell_would_have_read_differently_is_refused(text, monkeypatch):
+    monkeypatch.setenv("AGENTBOOK_DIR", text)
+    with pytest.raises(ConfigError, match="AGENTBOOK_DIR has"):
+        Settings().with_environment()
+    assert Settings(dir=text).with_environment().dir == Path(text)
+
+
+@pytest.mark.parametrize("text", ["/home/o'neil/my book", "Project #2/book", "//host/c$/book", "100%/a%C3%A9", "~/b"])
+def test_unusual_folder_is_accepted(text, monkeypatch):
+    monkeypatch.setenv("AGENTBOOK_DIR", f" {text}\r")
+    assert Settings().with_environment().dir == Path(text).expanduser()
+
+
+def test_blank_folder_is_not_the_working_directory():
+    with pytest.raises(ConfigError, match="expected a path"):
+        Settings(dir="")
+
+
+@pytest.mark.rule("a-literal-variable-opens-no-book")
+@pytest.mark.parametrize("text", ['"nats://me:hunter2@host"', "'host", "${NATS_URL}", "%NATS_URL%"])
+def test_url_with_quotes_or_a_variable_is_refused_without_its_password(text, monkeypatch):
+    monkeypatch.setenv("AGENTBOOK_URL", text)
+    with pytest.raises(ConfigError, match="AGENTBOOK_URL has") as refusal:
+        url_from_environment()
+    assert "hunter2" not in str(refusal.value)
 
 
 def test_unknown_setting_is_refused():

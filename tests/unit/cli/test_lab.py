@@ -1,4 +1,4 @@
-"""`agentbook lab` activates its environment."""
+"""`agentbook lab` activates its environment, and gives the lessons their own books."""
 
 import os
 import subprocess
@@ -8,6 +8,7 @@ import venv
 from support.deadlines import DEADLINE
 
 from agentbook.base import system
+from agentbook.cli.server import _reserve_books
 
 JUPYTERLAB = """
 import os
@@ -29,3 +30,11 @@ def test_an_environment_without_pip_does_not_use_that_of_another_python(tmp_path
 
     assert done.stdout.splitlines()[-1] == str(tmp_path / "env")
     assert "No module named pip" in done.stderr
+
+
+def test_each_folder_of_lessons_gets_its_own_default_book(tmp_path):
+    (tmp_path / "example").mkdir()
+    for folder in (tmp_path, tmp_path / "example"):
+        (folder / "lesson.ipynb").touch()
+    _reserve_books(tmp_path)
+    assert sorted(tmp_path.rglob(".agentbook")) == [tmp_path / ".agentbook", tmp_path / "example" / ".agentbook"]
