@@ -14,7 +14,7 @@ from pydantic_core import from_json, to_json
 from agentbook.base import codec
 from agentbook.base.differences import first_difference
 from agentbook.base.errors import NotRecorded
-from agentbook.base.ids import AGENT_STEP, BOOK_PREFIX, root_of
+from agentbook.base.ids import AGENT_STEP, BOOK_PREFIX, root_of, row_of
 from agentbook.base.notices import AFTER_RESTART, RESTARTED
 from agentbook.durable.runs.snapshots import MAIN_STEP
 from agentbook.models import AssistantMessage, Message, ModelReply, ModelRequest, ToolMessage
@@ -78,12 +78,15 @@ class Matcher:
         return self._choose(found, key, run)
 
     def _choose[Found: AnyExchange](self, found: list[Found], key: str, run: str) -> Found:
-        """Choose by run id, then the recorded run that has answered before, then by sub-agent path and order."""
+        """Choose by run id, the recorded run that has answered before, another try, or sub-agent path and order."""
         for recorded_run in (run, self._followed.get(run)):
             own = [exchange for exchange in found if exchange.run == recorded_run]
             if own:
                 return own[-1]
         near = [exchange for exchange in found if _child_path(exchange.run) == _child_path(run)] or found
+        # The author may be at a later try than CI. Equal rows must keep their own replies, in whatever order they ask.
+        tries = [exchange for exchange in near if row_of(root_of(exchange.run)) == row_of(root_of(run))]
+        near = tries[-1:] or near
         asked = self._asked.setdefault((key, _child_path(run)), [])
         if run not in asked:
             asked.append(run)
