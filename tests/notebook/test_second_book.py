@@ -31,7 +31,7 @@ def kernel_below(project):
 @pytest.mark.rule("no-second-default-book")
 def test_a_cell_names_both_books_and_each_advice_opens_one(project, kernel_below):
     kernel = kernel_below
-    kernel.execute("%load_ext agentbook")
+    kernel.execute("%load_ext agentbook\nimport agentbook")
     refusal = kernel.execute("%runs").text
     assert f"in {kernel.folder / '.agentbook'}, because this project has one in {project / '.agentbook'}." in refusal
     assert not (kernel.folder / ".agentbook").exists()
@@ -43,7 +43,7 @@ def test_a_cell_names_both_books_and_each_advice_opens_one(project, kernel_below
     assert kernel.value("book.get('old').wait()") == "'Hello.'"
 
     kernel.execute(f"%agentbook down\n%cd -q '{kernel.folder}'\n{separate}\n%agentbook down")
-    assert "No runs" in kernel.execute("%runs").text, "the choice is needed only once"
+    assert kernel.value("len(agentbook.current().runs())") == "0", "the choice is needed only once"
 
 
 @pytest.mark.rule("no-second-default-book")

@@ -185,7 +185,7 @@ def test_commands_name_the_projects_book_instead_of_creating_a_second_one(tmp_pa
     (tmp_path / "shop" / "jobs").mkdir(parents=True)
     book.mkdir()
     (book / "supervisor.json").touch()
-    (tmp_path / "shop" / "pay.py").write_text("from agentbook import Agent\nclerk = Agent('clerk', model='test')")
+    (tmp_path / "shop" / "pay.py").write_text("from agentbook import Agent\nclerk = Agent('clerk', model='openai:gpt')")
     cli = Cli(Settings(), AGENTBOOK_DIR="")
     monkeypatch.chdir(tmp_path / "shop" / "jobs")
     for command in (["server", "up"], ["proof", "key"], ["pending"]):
@@ -424,7 +424,7 @@ def test_cancel_ends_a_run_and_keeps_the_reason(book, cli, held):
         "journal check",
     ],
 )
-def test_an_unknown_run_is_named_in_one_line(cli, command):
+def test_an_unknown_run_is_named_in_one_line(book, cli, command):
     said = cli(*command.split(), "nobody", code=2)
     assert "nobody" in said
     assert len(said.strip().splitlines()) == 1
@@ -555,7 +555,8 @@ def test_a_value_may_begin_with_a_dash_and_a_mistyped_option_is_no_value(book, c
 
 def test_server_commands_use_agentbook_url_unless_dir_is_given(book, tmp_path):
     login = book.core.target.token or f"{book.core.target.user}:{book.core.target.password}"
-    there = Cli(Settings(dir=tmp_path / "none"), AGENTBOOK_URL=book.core.target.url.replace("//", f"//{login}@") + "\n")
+    elsewhere = Settings(dir=tmp_path / "none", namespace=book.settings.namespace)
+    there = Cli(elsewhere, AGENTBOOK_URL=book.core.target.url.replace("//", f"//{login}@") + "\n")
     assert there.json("server", "status")["url"] == book.core.target.url
     assert "agentbook server down --dir" in there("server", "down", code=2)
     assert "No book found" in there("runs", "--dir", str(tmp_path), code=2)
