@@ -70,7 +70,7 @@ def halt_message(run: str, cause: str) -> str:
     """Lay out a cause that ends with its advice. The middle of a long error message is left out."""
     lines = f"Run {run} is halted: {cause}".split("\n")
     # The diff of `NotRecorded` is all that a failed test shows, because the test's book is gone.
-    if len(lines) > _LINES and not cause.startswith("NotRecorded:"):
+    if len(lines) > _LINES and not cause.startswith(("NotRecorded:", "EffectNotRecorded:")):
         lines[1:-3] = [f"… (the whole message: {handle_code(run)}.info.cause)"]
     for split in (_split_detail, _split_sentence):
         index = 0

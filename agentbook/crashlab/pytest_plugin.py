@@ -1,4 +1,4 @@
-"""The fixtures and the option ``--agentbook`` that pytest loads for the plugin `agentbook.testing`."""
+"""The fixtures and the options, such as ``--agentbook``, that pytest loads for the plugin `agentbook.testing`."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from agentbook.base.settings import Settings
 from agentbook.book import Book, RunInfo
 from agentbook.book import open as open_book
 from agentbook.book.monitoring.audit import audit
-from agentbook.book.waiting.notebook_tests import UNDER_TEST
 from agentbook.crashlab.notebook_outputs import comparable
 from agentbook.durable.runs.snapshots import BLOCK_TYPE
 from agentbook.jetstream.server import embedded
 from agentbook.models.model import FORCED
 from agentbook.recordings.environment import OFFLINE
+from agentbook.reuse.recorded_calls import ALL_LIVE, UNDER_TEST
 
 ALL_RUNS = 100_000
 _LAST_RUNS_SECONDS = 30.0
@@ -56,19 +56,25 @@ def book(agentbook_settings: Settings) -> Generator[Book]:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    description = "give each notebook an empty store, answer model requests from recordings, and audit its runs"
+    description = (
+        "give each notebook an empty store, answer its calls from recordings, run no effect, and audit its runs"
+    )
     parser.addoption("--agentbook", action="store_true", help=description)
+    description = "like --agentbook, but run the notebooks' effects for real, as if each were named in live"
+    parser.addoption("--agentbook-live", action="store_true", help=description)
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    if config.getoption("--agentbook"):
-        config.pluginmanager.register(_Notebooks())
+    is_live = bool(config.getoption("--agentbook-live"))
+    if is_live or config.getoption("--agentbook"):
+        config.pluginmanager.register(_Notebooks(is_live=is_live))
 
 
 class _Notebooks:
     """Setup and audit for notebooks that another plugin runs. These are hooks, because nbval cells take no fixtures."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_live: bool) -> None:
+        self._is_live = is_live
         self._settings: Settings | None = None
         self._last: pytest.Item | None = None
         self._cleanup = ExitStack()
@@ -107,7 +113,7 @@ class _Notebooks:
         environment.setenv("AGENTBOOK_DIR", f"{folder}/store")
         environment.setenv("AGENTBOOK_SERVER_GRACE", "2")
         environment.setenv(FORCED, "recorded")
-        environment.setenv(UNDER_TEST, "1")
+        environment.setenv(UNDER_TEST, ALL_LIVE if self._is_live else "1")
         for name, value in OFFLINE.items():  # also over a real key, which a cell outside of any block would use
             environment.setenv(name, value)
         environment.delenv("GEMINI_API_KEY", raising=False)

@@ -55,7 +55,7 @@ class Exchange:
 
 @dataclass(frozen=True, slots=True)
 class BlockExchange:
-    """One HTTP request or tool call of a block. The only key of `outcome` is its kind, such as ``reply``."""
+    """One HTTP request of a block, or a tool call. The only key of `outcome` is its kind, such as ``reply``."""
 
     call: BlockCall
     outcome: Json

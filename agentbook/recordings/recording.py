@@ -1,13 +1,15 @@
 """`agentbook.record`: write live model replies to a file, or replay them from it.
 
-For tools the recording is an interceptor, and for models a substitute model (internals/calls.md, The gate).
+For models the recording is a substitute model. For tools it answers the interceptor in `reuse/recorded_calls.py`.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from difflib import get_close_matches
 from functools import partial
 from os import PathLike
 from pathlib import Path
@@ -19,7 +21,8 @@ from agentbook.base import codec
 from agentbook.base.codec.exceptions import error_from_stored
 from agentbook.base.errors import ConfigError, NotRecorded, OutcomeUnknown, ToolError
 from agentbook.base.ids import listed_names
-from agentbook.durable.calls.gate import Halt, NewCall, NewStep, NewToolCall, Use
+from agentbook.durable.calls.gate import NewCall, Use
+from agentbook.durable.journal.error_locations import warn
 from agentbook.models import Model, ModelReply, ModelRequest, ScriptedModel, ToolMessage
 from agentbook.models.model import (
     FORCED,
@@ -27,7 +30,6 @@ from agentbook.models.model import (
     Answering,
     BlockCall,
     ToolOrigin,
-    note_asked_call,
     requesting_for,
     requesting_run,
     set_answering,
@@ -43,22 +45,33 @@ from agentbook.views.words import plural
 _SOURCE = "recording"
 
 
-def record(path: str | PathLike[str] | None, *, recorded: bool = False, tools: Iterable[str] = ()) -> Models:
-    """Record the replies of live models to a file, or replay them from it.
+def record(
+    path: str | PathLike[str] | None = None,
+    *,
+    recorded: bool = False,
+    tools: Iterable[str] = (),
+    live: Iterable[str] = (),
+) -> Models:
+    """Record the replies of live models and the results of effects to a file, or replay them from it.
 
     Applies to `Agent`, Pydantic AI, `journaled` blocks, `FunctionAgent` and evaluators in this process, from the next
-    request on. Scripted models are left out. Commit the file next to your notebook or test, which can then run with
-    ``recorded=True`` without an API key or network. A replay gives unset key variables a placeholder.
+    request on. The replies of scripted models are left out. Commit the file next to your notebook or test, which can
+    then run with ``recorded=True`` without an API key or network. A replay gives unset key variables a placeholder.
+
+    A replay runs no effect. A tool that is not read-only gets its recorded result or error, and is not compensated.
+    An effect without a recorded result, such as a workflow's step, halts its run before it starts.
 
     Args:
         path: The recording file. Existing content is kept; delete the file to start again. None stops recording.
         recorded: If True, replay the file and call no model. ``AGENTBOOK_MODELS=recorded`` forces this, for tests and
             CI.
-        tools: The names of agent tools whose results or errors are also replayed. These tools do not run, ask questions
-            or get compensated. All other tools run as usual. A tool that uses the run's state must run.
+        tools: The names of read-only tools that also get their recorded results, instead of running.
+        live: The names of the tools and steps that run for real in a replay, and under ``pytest --agentbook``, where
+            this needs no `path`.
 
     Raises:
-        ConfigError: The recording does not exist or has no such tool, or ``AGENTBOOK_MODELS`` is invalid.
+        ConfigError: The recording does not exist or lacks one of the `tools`, a name is in both `tools` and `live`, or
+            ``AGENTBOOK_MODELS`` is invalid.
         JournalError: The file is corrupt.
 
     Example:
@@ -71,32 +84,35 @@ def record(path: str | PathLike[str] | None, *, recorded: bool = False, tools: I
         >>> agentbook.record("answers.jsonl", recorded=True)
         models: recorded · 2 answers from answers.jsonl, no key and no network
     """
-    return select_recording(path, recorded=recorded, tools=tools, in_magic=False)
+    return select_recording(path, recorded=recorded, tools=tools, live=live, in_magic=False)
 
 
 def select_recording(
-    path: str | PathLike[str] | None, *, recorded: bool, tools: Iterable[str], in_magic: bool
+    path: str | PathLike[str] | None, *, recorded: bool, tools: Iterable[str], live: Iterable[str], in_magic: bool
 ) -> Models:
     """Implement `record` and ``%agentbook record``, whose errors name different options."""
     forced = os.environ.get(FORCED, "").strip()
     if forced not in ("", "recorded"):
         raise ConfigError(f"Invalid {FORCED}={forced!r}: expected 'recorded' or an empty value.")
-    if path is None:
-        if forced:
-            raise ConfigError(f"{FORCED}=recorded needs a recording. Pass its path to agentbook.record().")
-        environment.restore()
+    reads = frozenset(listed_names("tools", tools, accepts_one=True))
+    effects = frozenset(listed_names("live", live, accepts_one=True))
+    if reads & effects:
+        raise ConfigError(f"{_names(reads & effects)} is named in both tools and live. Remove it from one of them.")
+    file = None if path is None else Path(path).absolute()
+    if file is None:
+        if recorded or reads:
+            raise ConfigError("recorded= and tools= need a recording. Pass its path to agentbook.record().")
         mode = Answering()
-        set_answering(mode)
-        return Models(mode.description)
-    file = Path(path)
-    names = frozenset(listed_names("tools", tools, accepts_one=True))
-    if recorded or forced:
-        mode = _recorded(file, names, _how_to_record(file, recorded=recorded, forced=bool(forced), in_magic=in_magic))
+        environment.restore()
+    elif recorded or forced:
+        how_to_record = _how_to_record(file, recorded=recorded, forced=bool(forced), in_magic=in_magic)
+        mode = _recorded(file, reads, effects, how_to_record)
         environment.fill()
     else:
-        mode = _live(file.absolute(), names)
+        mode = _live(file, reads)
         environment.restore()
-    set_answering(replace(mode, tools=names, set_up=partial(record, file.absolute(), recorded=recorded, tools=names)))
+    set_up = partial(record, file, recorded=recorded, tools=reads, live=effects)
+    set_answering(replace(mode, tools=reads, live=effects, set_up=set_up))
     return Models(mode.description)
 
 
@@ -122,7 +138,7 @@ def _how_to_record(file: Path, *, recorded: bool, forced: bool, in_magic: bool) 
     return f"run it once with the live model: {', and '.join(ways)}"
 
 
-def _recorded(file: Path, tools: frozenset[str], how_to_record: str) -> Answering:
+def _recorded(file: Path, tools: frozenset[str], live: frozenset[str], how_to_record: str) -> Answering:
     if not file.exists():
         raise ConfigError(f"There is no recording {file}. To create it, {how_to_record}.")
     advice = f"To record again, {how_to_record}."
@@ -134,6 +150,11 @@ def _recorded(file: Path, tools: frozenset[str], how_to_record: str) -> Answerin
         raise ConfigError(
             f"{file.name} has no tool {_names(unknown)}. Its tools are: {_names(offered) or 'none'}. {advice}"
         )
+    for name in sorted(live - offered):  # no error, because it may be the name of a step
+        for similar in get_close_matches(name, offered - live, n=1, cutoff=0.8):
+            warn(
+                f"{file.name} has no tool {name}. If you mean {similar}, correct the name in live, or it will not run."
+            )
 
     def instead(model: Model) -> Model:
         if isinstance(model, ScriptedModel | RecordedModel):
@@ -142,10 +163,11 @@ def _recorded(file: Path, tools: frozenset[str], how_to_record: str) -> Answerin
 
     description = f"recorded · {_answers(found)} from {file.name}, no key and no network"
     if tools:
-        live_tools = _names(offered - tools) or "none"
-        description += f" · tools from the recording: {_names(tools)} · tools that run: {live_tools}"
-    interceptor = partial(_recorded_result, matcher, tools)
-    return Answering(instead, outcome_of=matcher.outcome_of, description=description, interceptor=interceptor)
+        description += f" · also from the recording: {_names(tools)}"
+    if live:
+        description += f" · for real: {_names(live)}"
+    result_of = partial(_recorded_result, matcher)
+    return Answering(instead, outcome_of=matcher.outcome_of, result_of=result_of, description=description)
 
 
 def _tools_in(exchange: AnyExchange) -> Iterator[str]:
@@ -177,28 +199,25 @@ def _answers(found: Iterable[AnyExchange]) -> str:
     return plural(count, "answer")
 
 
-def _recorded_result(matcher: Matcher, tools: frozenset[str], call: NewCall) -> Use | Halt | None:
-    origin = call.origin
-    if call.name not in tools or not isinstance(origin, ToolOrigin | BlockCall):
-        return None
-    if _uses_state(call):
-        return Halt(
-            ConfigError(
-                f"Tool {call.name} uses the run's variables and files, whose changes a recording does not have. "
-                "Remove it from agentbook.record(tools=…), so that it runs."
-            )
-        )
-    if isinstance(call, NewToolCall) and call.approval is not None:
-        note_asked_call(call.key, call.name)
-        return None  # a call that needs approval passes the gate again once it is approved
-    try:
-        with codec.untrusted():
-            if isinstance(origin, BlockCall):
-                return _use_of_outcome(matcher.outcome_of(origin))
-            with requesting_for(origin.run, origin.redactor):
-                return _use_of_message(matcher.result(origin.request(), origin.call, call.name))
-    except NotRecorded as error:
-        return Halt(error)
+def _recorded_result(matcher: Matcher, call: NewCall) -> Use:
+    """Return a call's outcome from its own line, or else from the request that shows it to the model."""
+    origin = cast("ToolOrigin | BlockCall", call.origin)
+    with codec.untrusted():
+        if isinstance(origin, BlockCall):
+            return _use_of_outcome(matcher.outcome_of(origin))
+        if origin.line is None:
+            return _result_in_request(matcher, origin, call.name)
+        try:
+            return _use_of_outcome(matcher.outcome_of(origin.line()))
+        except NotRecorded:
+            with suppress(NotRecorded):  # a denied call has no line, nor has any in a file of version 0.3.0
+                return _result_in_request(matcher, origin, call.name)
+            raise
+
+
+def _result_in_request(matcher: Matcher, origin: ToolOrigin, tool: str) -> Use:
+    with requesting_for(origin.run, origin.redactor):
+        return _use_of_message(matcher.result(origin.request(), origin.call, tool))
 
 
 def _use_of_message(result: ToolMessage) -> Use:
@@ -212,23 +231,15 @@ def _use_of_message(result: ToolMessage) -> Use:
 def _use_of_outcome(outcome: Any) -> Use:
     if "raised" in outcome:
         return Use(error=error_from_stored(outcome["raised"]), source=_SOURCE)
-    result = outcome["result"]
-    if "error" in result:
-        return Use(error=ToolError(result["error"]["type"], result["error"]["message"]), source=_SOURCE)
-    payload = cast("dict[str, object]", codec.decode(result))
-    output = payload.pop("output")
+    if "interrupted" in outcome:
+        return Use(error=OutcomeUnknown(outcome["interrupted"]), source=_SOURCE)
+    payload = cast("dict[str, Any]", codec.decode(outcome["result"]))
+    output = payload.pop("output", None)
+    error = payload.pop("error", None)
     if not payload:
-        return Use(output, source=_SOURCE)
+        return Use(output, error and ToolError(error["type"], error["message"]), source=_SOURCE)
     payload["is_untrusted"] = True  # the adapter decodes the changes to a tool's context later, when it restores them
-    return Use(codec.Encoded(codec.encode({"output": output, "error": None, "payload": payload})), source=_SOURCE)
-
-
-def _uses_state(call: NewCall) -> bool:
-    if isinstance(call.origin, BlockCall) and "starts_from" in call.origin.request:
-        return False  # its library's own state, which the recorded result restores
-    if isinstance(call, NewStep) and call.role is not None:
-        return call.role.starts_from is not None
-    return call.starts_from is not None
+    return Use(codec.Encoded(codec.encode({"output": output, "error": error, "payload": payload})), source=_SOURCE)
 
 
 class _FromRecording:
@@ -247,7 +258,7 @@ def _live(file: Path, tools: frozenset[str]) -> Answering:
     ids = StableIds()
 
     def on_reply(run: str, model: Model, request: ModelRequest, reply: ModelReply) -> None:
-        # Tool results are stored in the following request, so record it whatever the model is.
+        # The results of reads are stored in the following request, so record it whatever the model is.
         if not isinstance(model, ScriptedModel | RecordedModel) or any(spec.name in tools for spec in request.tools):
             recording.add(ids.exchange(Exchange(run, model.name, request, reply)))
 

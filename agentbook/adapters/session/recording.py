@@ -28,6 +28,7 @@ from agentbook.models.model import (
     requesting_for,
 )
 from agentbook.models.plain_values import as_json
+from agentbook.reuse.copying import is_pretended
 
 Json = dict[str, JsonValue]
 Work = Callable[[object], Awaitable[AdapterResult]]
@@ -69,7 +70,7 @@ class CallRecording:
 
 
 class SessionRecording(CallRecording):
-    """The recording of a loop whose requests are `ModelRequest` objects. These also hold the results of its tools."""
+    """The recording of a loop whose requests are `ModelRequest` objects. These also hold the results of its reads."""
 
     def __init__(self, steps: SessionSteps) -> None:
         # The scope is final only once the invocation has begun.
@@ -115,19 +116,39 @@ class SessionRecording(CallRecording):
         """Make the call of step `name`. `work` takes what the recording's interceptor needs to find that call."""
         if call.starts_from is not None:  # it changes its library's state, such as a plan, which no request shows
             return await self._tool_with_line(name, call, work)
-        return await work(ToolOrigin(self.run, self._steps.redactor, self._latest_request, call.id))
+        origin = ToolOrigin(self.run, self._steps.redactor, self._latest_request, call.id)
+        if call.policy.read_only or call.policy.state:
+            return await work(origin)
+        return await self._tool_with_line(name, call, work, origin)
 
-    async def _tool_with_line(self, name: str, call: AdapterCall, work: Work) -> AdapterResult:
+    def _is_kept(self, call: AdapterCall) -> bool:
+        """Return True if a call's outcome is written to the recording."""
+        if is_pretended(self._steps.run.journal, call.name):
+            return False  # it must not answer the call of a real run
+        mode = current_answering()
+        if not isinstance(call.position, str) or call.name in mode.tools:
+            return True
+        # No model reads what the loop's own code calls, such as a login, so only its effects are committed.
+        return not (call.policy.read_only or call.policy.state or call.name in mode.live)
+
+    async def _tool_with_line(
+        self, name: str, call: AdapterCall, work: Work, origin: ToolOrigin | None = None
+    ) -> AdapterResult:
+        """Make a call that has a line of its own. With an `origin`, a later request may have its result too."""
         if not self.is_active:
-            return await work(None)
-        # No model reads what the loop's own code calls, such as a login, so that is not committed unasked.
-        is_kept = not isinstance(call.position, str) or call.name in current_answering().tools
-        described: dict[str, object] = {"tool": call.name, "input": as_json(call.input), "id": call.id}
+            return await work(origin)
+        is_kept = self._is_kept(call)
+        described: dict[str, object] = {"tool": call.name, "input": as_json(call.input)}
+        if origin is None:
+            described["id"] = call.id
+        elif isinstance(call.position, int):  # a scripted model invents other ids each time
+            described["position"] = call.position
         if call.starts_from is not None and not call.policy.state:
             described["starts_from"] = call.starts_from
         with self.call(described) as recorded:
+            line = recorded.identity
             try:
-                result = await work(recorded.identity)
+                result = await work(line if origin is None else origin._replace(line=lambda: line))
             except NotStarted:
                 raise
             except Exception:
@@ -189,4 +210,4 @@ def _without_note(result: AdapterResult) -> dict[str, object]:
     if result.error is None:
         return {"output": result.output, **(result.payload or {})}  # with what it changed in its context
     message = result.error.message.removeprefix(f"{result.note}\n")
-    return {"error": {"type": result.error.type, "message": message}}
+    return {"error": {"type": result.error.type, "message": message}, **(result.payload or {})}

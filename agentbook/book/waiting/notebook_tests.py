@@ -28,14 +28,13 @@ from agentbook.book.commands import operations
 from agentbook.book.reading.interventions import for_user
 from agentbook.book.runtime.core import Core
 from agentbook.book.runtime.front_end import KernelCell
+from agentbook.durable.calls.gate import BY_TEST
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.pending import waiting_in
 from agentbook.durable.runs.pending_items import ASKING, Waiting
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.models.model import current_answering
-
-UNDER_TEST = "AGENTBOOK_NOTEBOOK_TEST"
-"""The environment variable by which ``pytest --agentbook`` tells a kernel that no user will answer."""
+from agentbook.reuse.recorded_calls import UNDER_TEST
 
 _POLL_SECONDS = 0.2
 _GRACE_SECONDS = 1.0  # for code that has just been told of the question, by `pending` or by a stream
@@ -47,8 +46,8 @@ _ADVICE = (
     "the run asks. In a `journaled`, `Durable(ID)` or `book.run` block, answer from a book.on_pending hook."
 )
 _ADVICE_FOR_TOOL = (
-    "Or name the tool, as in `%agentbook record FILE --tools {tool}`. The test then approves the call by itself, if "
-    "the recording supplies its result."
+    "The test approves a call of {tool} by itself only if a recording supplies its result: select one with "
+    "`%agentbook record FILE`. That does not apply to a live tool, nor to a read that is not named in --tools."
 )
 
 _watches: set[_QuestionWatch] = set()
@@ -144,7 +143,7 @@ class _QuestionWatch:
         recorded = list(filter(_is_recorded, overdue))
         for item in recorded:
             with suppress(OperationRejected):  # it has just been answered
-                await operations.decide(self._core, item.run, item.subject, True, by="pytest --agentbook")
+                await operations.decide(self._core, item.run, item.subject, True, by=BY_TEST)
         if recorded:
             return []
         return await for_user(connection, overdue)
@@ -193,7 +192,7 @@ def _message(run: str, items: list[Waiting]) -> str:
         lines += [f"  {line}" for line in item.code_lines]
     lines.append(_ADVICE)
     tools = sorted({item.tool for item in items if item.takes_result and not item.runs_code} - {""})
-    if tools and current_answering().tools.isdisjoint(tools):
+    if tools:
         lines.append(_ADVICE_FOR_TOOL.format(tool=tools[0]))
     return redacted("\n".join(lines))
 

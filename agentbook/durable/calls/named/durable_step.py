@@ -183,6 +183,8 @@ class DurableStep(DurableCall[StepOutcome]):
             raise RollingBack(f"Cannot start step {call.name!r}: no new step starts during a rollback")
         if call.policy.replay == "safe":
             self._is_gated_as_unsafe = self._steps.safe_effects.needs_gate(self.writer, call)
+            if not self._is_gated_as_unsafe and await self._may_be_in_other_book():
+                self._is_gated_as_unsafe = self._steps.safe_effects.hold_key(call)
         if self._needs_gate():
             refusal = await self._pass_gate()
             if refusal is not None:
@@ -198,6 +200,12 @@ class DurableStep(DurableCall[StepOutcome]):
         if any(name != call.name for name in call.equals) and not (self.is_answered or self._may_have_been_executed()):
             return await self._apply_rule_of_equals()
         return None
+
+    async def _may_be_in_other_book(self) -> bool:
+        other_books = self._journal.services.other_books
+        if other_books is None or not self.call.may_be_safe_effect or self.call.cleans_up:
+            return False
+        return await other_books.may_ask(step_key(self.writer.place.run, self.writer.place.step, self.call.name))
 
     def _may_have_been_executed(self) -> bool:
         """Return whether the step was interrupted, unless that was while it took the result of an equal step."""
@@ -215,7 +223,8 @@ class DurableStep(DurableCall[StepOutcome]):
     def _needs_gate(self) -> bool:
         """Return False if the gate would certainly admit the call. Skipping the gate makes a step 10% faster."""
         call = self.call
-        if call.decision or self._journal.services.interceptors() or self.writer.before_call:
+        services = self._journal.services
+        if call.decision or services.interceptors() or services.other_books or self.writer.before_call:
             return True
         code = execution_behind(call)
         if call.policy.replay == "safe":
@@ -244,6 +253,7 @@ class DurableStep(DurableCall[StepOutcome]):
         call = self.call
         answer = call.decision or self._steps.decisions.get((call.name, call.digest))
         if answer is not None and verdict(answer.value) == "denied":
+            self._steps.decisions.pop((call.name, call.digest), None)  # a retry may ask anew (`approval_to_ask`)
             return gate.Use(error=ToolError("Denied", denial_text(answer)), source="denial")
         if answer is not None and verdict(answer.value) == "supplied":
             return gate.supplied(answer, self._steps.for_gate(call), self._journal.services.copies)
@@ -251,7 +261,7 @@ class DurableStep(DurableCall[StepOutcome]):
             await self._steps.settle_overrides()
         new = self._steps.for_gate(call)
         if answer is not None:
-            new = replace(new, approved=True)
+            new = replace(new, approved=True, approved_by=answer.by)
         execution = execution_behind(call)
         if call.policy.replay == "safe":
             if not self._is_gated_as_unsafe:
