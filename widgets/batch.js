@@ -23,11 +23,14 @@ class BatchCard {
     this.progress = make("progress", { "aria-label": "Progress" });
     this.summary = make("div");
     this.review = new ReviewButtons((message) => this.channel.send(message), "Keep these answers");
+    const allow = (event) => event.detail > 1 || this.channel.send({ type: "allow_effects" });
+    this.allowEffects = make("button", { type: "button", onclick: allow });
+    this.otherBook = make("span", { class: "ab-review", hidden: true }, this.allowEffects);
     /** @type {RunTable<ab.Batch["lines"][number]>} */
     this.table = new RunTable(this.channel, "Filter the rows", (line) => line.cells.map(inert));
     this.sample = make("div", { class: "ab-averages" });
     this.tablePane = make("div", { role: "tabpanel", "aria-label": "Table" });
-    this.tablePane.append(this.summary, this.review.root, this.table.root);
+    this.tablePane.append(this.summary, this.review.root, this.otherBook, this.table.root);
     this.graphPane = make("div", { role: "tabpanel", "aria-label": "Graph" }, this.sample);
     this.footer = new Footer(model, (message, done) =>
       this.channel.send(message, (reply) => done(reply.message, reply)),
@@ -77,6 +80,8 @@ class BatchCard {
     this.head.replaceChildren(...inert(card.head));
     this.summary.replaceChildren(...inert(card.summary));
     this.review.show(card.question);
+    this.otherBook.hidden = !card.allow_effects;
+    this.allowEffects.textContent = card.allow_effects;
     this.progress.hidden = card.fraction === null;
     this.progress.value = card.fraction;
     if (!this.table.filter.matches(":focus")) this.table.filter.value = card.text;

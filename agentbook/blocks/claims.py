@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -299,8 +299,8 @@ class HeldRun:
 class _AwaitedAnswers(AnswersFromInputs):
     """Waits in place for each answer."""
 
-    def __init__(self, connection: Connection, run: str, step: str) -> None:
-        super().__init__(connection, run, step)
+    def __init__(self, connection: Connection, run: str, step: str, asked: Callable[[str], Question | None]) -> None:
+        super().__init__(connection, run, step, asked)
         self._asked: dict[str, Question] = {}
 
     async def deliver_early(self, question: Question) -> None:
@@ -332,7 +332,7 @@ class _BlockTurn(Turn):
         return replace(super()._journal_services(writer), host=None)  # a block's code cannot be suspended
 
     def _build_services(self) -> RunServices:
-        answers = _AwaitedAnswers(self.connection, self.run, MAIN_STEP)
+        answers = _AwaitedAnswers(self.connection, self.run, MAIN_STEP, self.claim.question)
         return replace(
             super()._build_services(),
             on_earlier_agent=partial(add_to_recording, self.connection, self.redactor),

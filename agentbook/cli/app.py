@@ -37,6 +37,7 @@ _COMMANDS: dict[str, tuple[str, str]] = {
     "approve": ("runs.approve", _DECIDE),
     "deny": ("runs.deny", _DECIDE),
     "keep": ("runs.keep", "Answer a try's call with the result of its earlier version."),
+    "allow-effects": ("runs.allow_effects", "Run a notebook's effects here, although another book has had them."),
     "answer": ("runs.answer", "Answer a run's question."),
     "resolve": ("runs.resolve", "Record the outcome of a call, if it is unknown."),
     "resume": ("runs.resume", "Resume halted or interrupted runs."),

@@ -497,6 +497,11 @@ def keep(run: Run, call: Call, by: Decider = None) -> None:
     _answered(run, execute(run, operations.keep, call, by=by).text)
 
 
+def allow_effects(run: Run, call: Call, by: Decider = None) -> None:
+    """Run a notebook's effects in this book too, although another book has had them."""
+    _answered(run, execute(run, operations.allow_effects, call, by=by).text)
+
+
 def _answered(run: Run, text: str) -> None:
     for line in (text, *next_steps(run)):
         say(line)

@@ -47,6 +47,7 @@ from agentbook.durable.runs.snapshots import Try
 from agentbook.jetstream.client.messages import Target
 from agentbook.jetstream.server import embedded
 from agentbook.models.model import current_answering
+from agentbook.reuse import other_books
 
 log = logging.getLogger(__name__)
 
@@ -100,7 +101,7 @@ def another_empty_book() -> Book:
     if not _empty_books:
         return empty_book()
     settings = _empty_books[0].settings.replace(namespace=f"experiment{len(_empty_books)}")
-    book = _experiment.enter_context(open_book(settings=settings))
+    book = _as_temporary(_experiment.enter_context(open_book(settings=settings)))
     _empty_books.append(book)
     return book
 
@@ -111,7 +112,12 @@ def scratch_book(settings: Settings, clock: Clock | None = None) -> Generator[Bo
     with tempfile.TemporaryDirectory(prefix="agentbook-", ignore_cleanup_errors=True) as folder, ExitStack() as cleanup:
         settings = settings.replace(dir=Path(folder), durability="process", replicas=1)
         cleanup.callback(embedded.down, settings, force=True)
-        yield cleanup.enter_context(open_book(settings=settings, clock=clock))
+        yield _as_temporary(cleanup.enter_context(open_book(settings=settings, clock=clock)))
+
+
+def _as_temporary(book: Book) -> Book:
+    book.core.call(other_books.declare_temporary)
+    return book
 
 
 def discard_empty_book() -> None:

@@ -252,6 +252,14 @@ async def approve_call(
     return await resources.answered(book, result)
 
 
+@router.post("/runs/{run}/allowed-effects/{call:path}", tags=["answers"])
+async def allow_effects(run: RunId, call: Subject, book: TheBook, caller: MayRun) -> RunState:
+    """Let a notebook's effects run in this book, although its call says that another book has had them."""
+    require(caller, "run", "*")  # the answer also approves the calls of other runs
+    await execute(book, run, operations.allow_effects, call, by=caller.name)
+    return await resources.state(book, run)
+
+
 @router.post(
     "/runs/{run}/resolutions/{call:path}",
     tags=["answers"],

@@ -260,7 +260,7 @@ async def page_message(run: str, message: ViewMessage, book: TheBook, pages: The
             422, "invalid_request", f"Invalid message type: expected one of {', '.join(RIGHTS)}.", "Reload the page."
         )
     require(caller, right)
-    if message.type in ("fork", "compare", "dismiss", "keep"):  # these involve a second run
+    if message.type in ("fork", "compare", "dismiss", "keep", "allow_effects"):  # these involve a second run
         require(caller, RIGHTS[message.type], "*")
     if message.type in ("answer", "resolve", "edit_arguments", "pretend", "fork"):  # these fields may be parsed as JSON
         for field in ("text", "value", "changes"):

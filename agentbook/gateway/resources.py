@@ -49,6 +49,7 @@ _REQUESTS: dict[AnswerName, tuple[str, dict[str, Any]]] = {
     "approve_for_run": ("approvals/{}", {"approved": True, "for_run": True}),
     "edit_arguments": ("approvals/{}", {"approved": True, "arguments": {}}),
     "pretend": ("approvals/{}", {"approved": True, "value": None}),
+    "allow_effects": ("allowed-effects/{}", {}),
     "keep": ("approvals/{}", {"approved": False, "keep": True}),
     "deny": ("approvals/{}", {"approved": False}),
     "answer": ("answers/{}", {}),

@@ -58,6 +58,8 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
             await operations.decide(book.core, run.id, subject, True, by=by, arguments=_edited_arguments(message))
         case "pretend":
             await operations.decide(book.core, run.id, subject, True, by=by, value=typed_result(text))
+        case "allow_effects":
+            await operations.allow_effects(book.core, run.id, subject, by=by)
         case "keep":
             await operations.keep(book.core, run.id, subject, by=by)
         case "resolve":

@@ -3,7 +3,8 @@
 
 Each change sends the whole card (`BatchCard.to_message`), unasked: a request would wait behind the cell that calls
 `Book.map`. A view sends ``snapshot``, ``more``, ``find`` with a ``text``, ``open`` with a ``run``, ``try`` with a
-``number``, ``graph``, ``export``, and the buttons of `widgets/review.js`. The saved copy always shows the newest try.
+``number``, ``graph``, ``export``, ``allow_effects``, and the buttons of `widgets/review.js`. The saved copy always
+shows the newest try.
 """
 
 from __future__ import annotations
@@ -11,15 +12,20 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Mapping
+from concurrent.futures import Future
 
 from agentbook.base.errors import UsageError
 from agentbook.book import Book
 from agentbook.book.batches.batch import Batch
+from agentbook.book.batches.later_results import effects_of_batch, later_results
 from agentbook.book.batches.page import render_page
 from agentbook.book.batches.row_checks import decide_for_rows
 from agentbook.book.batches.rows import read_earlier_try
+from agentbook.book.commands import operations
 from agentbook.book.run import timelines_of
+from agentbook.live_views.followers import report
 from agentbook.notebook.table_widgets import RunTableWidget
+from agentbook.reuse import other_books
 from agentbook.views import words
 from agentbook.views.batch.card import BatchCard
 from agentbook.views.batch.results import Results
@@ -43,6 +49,7 @@ class BatchWidget(RunTableWidget):
         self._waiting = asyncio.Lock()
         self._requests = 0
         self._refreshing = threading.Lock()
+        self._following: Future[None] | None = None
 
     def __repr__(self) -> str:
         return "<live batch>"
@@ -52,13 +59,38 @@ class BatchWidget(RunTableWidget):
         self.display(self._bundle)
         self._expect_script()
         self.refresh()
+        self._follow_rows()
         return self._refresh_for_cell
+
+    def _follow_rows(self) -> None:
+        """Once the call has returned, show what becomes of the rows that it has left unfinished."""
+        if self._batch.tally.is_over and self._following is None and not self._service.closing:
+            self._following = self._service.submit(self._show_later_results())
+            self._following.add_done_callback(report)
+
+    async def _show_later_results(self) -> None:
+        async for batch in later_results(self._book.core.connection, self._batch):
+            if self._shown is self._batch:
+                self._shown = batch
+            self._batch = batch
+            self._card = BatchCard(batch)
+            await asyncio.to_thread(self.refresh)
+
+    def _release(self) -> None:
+        if self._following is not None:
+            self._following.cancel()
+        super()._release()
+
+    def _effects_marker(self) -> str:
+        book = self._book.core.book_id
+        return other_books.marker(book, effects_of_batch(book, self._batch))
 
     def _refresh_for_cell(self) -> None:
         self.refresh()
         # The waiting cell itself makes the last refresh.
         if threading.current_thread() is threading.main_thread():
             self.save_as_output(self._bundle)
+        self._follow_rows()
 
     def _first_copy(self) -> Mapping[str, object]:
         return self._bundle
@@ -91,6 +123,13 @@ class BatchWidget(RunTableWidget):
                 self.send({**drawn, "id": message.get("id")})
             case "keep_answer" | "update" | "allow_hosts" as button:
                 await decide_for_rows(self._book.core.connection, self._batch, str(button))
+            case "allow_effects" if self._batch.other_book:
+                call = self._batch.other_book
+                await operations.allow_effects(self._book.core, call.run, call.subject)
+                if self._following is not None:  # start again, so that it reads every unfinished row at once
+                    self._following.cancel()
+                    self._following = None
+                    self._follow_rows()
             case "more":
                 self._limit += _MORE_ROWS
             case "try":
@@ -115,8 +154,8 @@ class BatchWidget(RunTableWidget):
         shown = self._shown
         if not shown.tally.is_over:
             raise UsageError("The batch is still running. Export it when it has ended.")
-        report = self._export_progress(words.progress)
-        return render_page(self._book, shown.rows, report, is_evaluation=shown.is_evaluation).decode()
+        progress = self._export_progress(words.progress)
+        return render_page(self._book, shown.rows, progress, is_evaluation=shown.is_evaluation).decode()
 
     def _draw(self) -> dict[str, object]:
         shown = self._shown

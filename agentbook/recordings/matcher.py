@@ -137,7 +137,7 @@ class Matcher:
                     return result
         raise NotRecorded(
             f"The recording has no result for this call of {tool}, because the model did not request it in this "
-            "agent.run. Remove the tool from record(tools=…) to run it for real."
+            "agent.run. Remove the tool from record(tools=…), so that it runs."
         )
 
     def _results(self, request: ModelRequest) -> Sequence[Message]:

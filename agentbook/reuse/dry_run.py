@@ -53,7 +53,7 @@ class DryRun:
         self.error: Exception | None = None
         self.log = ReplayLog()
         self.cache = FoldCache()
-        self.earlier = EarlierRuns()
+        self.earlier = EarlierRuns(is_dry=True)
         self._connection = book.connection
         self._redactor = redactor
         self._registration = registration_of(code)

@@ -34,6 +34,7 @@ RIGHTS: dict[str, ViewRight] = {
     "fail": "run",
     "cancel": "run",
     "approve_for_run": "run",
+    "allow_effects": "run",
     "edit_arguments": "run",
     "pretend": "run",
     "edit": "run",

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from agentbook.durable.calls.gate import AskApproval, Decision, Interceptor, NewCall, NewStep, refuse_new_call
-from agentbook.durable.calls.reuse_ports import CodePort, CopiesPort
+from agentbook.durable.calls.reuse_ports import CodePort, CopiesPort, OtherBooksPort
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.records import ApprovalReason
 from agentbook.durable.runs.snapshots import RunSnapshot
@@ -26,12 +26,14 @@ class ReuseInterceptors(NamedTuple):
         holds: those of them that hold every effect for an approval.
         copies: the one that also answers questions and sleeps, and supplies messages.
         last: returns one to ask after all others. It may change while the turn is executing.
+        other_books: as in `JournalServices`.
     """
 
     first: tuple[Interceptor, ...]
     holds: tuple[Interceptor, ...]
     copies: CopiesPort | None
     last: Callable[[], Interceptor | None]
+    other_books: OtherBooksPort | None = None
 
 
 class ReusePort(Protocol):

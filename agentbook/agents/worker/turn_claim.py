@@ -15,7 +15,7 @@ from agentbook.durable.calls.positional.turn_journal import TurnJournal
 from agentbook.durable.journal.fenced_writer import Place, Writer
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.reader import FoldCache
-from agentbook.durable.journal.records import Pause
+from agentbook.durable.journal.records import Pause, Question
 from agentbook.durable.journal.redaction import LocalRedactor, Redactor
 from agentbook.durable.journal.repeated_calls import EarlierCall, earlier_calls
 from agentbook.durable.runs.control import resume_early
@@ -56,6 +56,10 @@ class TurnClaim:
         self._parent = parent
         self._paused = 0, ""
         self._searching = asyncio.Lock()
+
+    def question(self, id_: str) -> Question | None:
+        """Return a question that the claimed journal has recorded."""
+        return None if self.journal is None else self.journal.writer.fold.facts.questions.get(id_)
 
     def for_sub_agent(self) -> TurnClaim:
         writer = self.writer

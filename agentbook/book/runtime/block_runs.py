@@ -123,7 +123,8 @@ class BlockRuns:
             if initial is not None and await storage.load(loops.user, run) is None:
                 first = first.model_copy(update={"initial_state": await initial.store(loops.user, run, loops.redactor)})
             snapshot = (await acquire(loops.user, first, takeover=takeover)).snapshot
-            warn_if_foreign(snapshot, origin)
+            if title is None:  # an event belongs to the book, whichever notebook has delivered it
+                warn_if_foreign(snapshot, origin)
             if snapshot.ended:
                 return await open_ended_run(loops, snapshot)
             try:
@@ -138,11 +139,11 @@ class BlockRuns:
             self.held[run] = held
             return held
 
-    async def once(self, run: str, title: str, event: Event, *, takeover: bool) -> Handled:
+    async def once(self, run: str, title: str, event: Event, origin: Origin | None, *, takeover: bool) -> Handled:
         """Run a `book.once` event, or await it if already in flight here. Cancelling the caller does not stop it."""
         handling = self._events.get(run)
         if handling is None:
-            handling = asyncio.create_task(self._once(run, title, event, takeover), name=f"once {run}")
+            handling = asyncio.create_task(self._once(run, title, event, origin, takeover), name=f"once {run}")
             self._events[run] = handling
             handling.add_done_callback(lambda done: self._forget_event(run, done))
         return await asyncio.shield(handling)
@@ -152,8 +153,8 @@ class BlockRuns:
         if not handling.cancelled():
             handling.exception()  # marks it as retrieved, because every caller may have stopped waiting
 
-    async def _once(self, run: str, title: str, event: Event, takeover: bool) -> Handled:
-        claim = await self.enter(run, title=title, takeover=takeover)
+    async def _once(self, run: str, title: str, event: Event, origin: Origin | None, takeover: bool) -> Handled:
+        claim = await self.enter(run, title=title, takeover=takeover, origin=origin)
         try:
             caller = claim.runtime.new_try().root
             value, step = await claim.call(as_task(caller, event, claim.runtime))

@@ -80,6 +80,7 @@ class Runtime:
 
     Attributes:
         id: The id by which other processes check whether this book is alive.
+        book_id: `Connection.book_id`, for code that cannot wait.
         name: A description of this process, for example ``kernel 4188``.
         executes: False if the book was opened with ``worker=False``. It then binds no run to its code.
         service: The event loop of the engine, the worker and all reads. It runs no user code.
@@ -94,6 +95,7 @@ class Runtime:
     """
 
     id: str
+    book_id: str
     name: str
     settings: Settings
     target: Target

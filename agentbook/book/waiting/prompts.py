@@ -49,6 +49,7 @@ _TYPED: dict[AnswerName, _Typed] = {
     "approve": _Typed(("y", "yes", "approve")),
     "deny": _Typed(("n", "no", "deny"), "[REASON]"),
     "approve_for_run": _Typed(("all",), meaning="for the rest of this run"),
+    "allow_effects": _Typed(("here",), meaning="run its effects here too"),
     "edit_arguments": _Typed(("edit",), "JSON"),
     "pretend": _Typed(("pretend",), "RESULT"),
     "cancel": _Typed(("end",), meaning="the fork"),
@@ -89,6 +90,20 @@ async def ask_while_waiting(core: Core, run: str, front_end: Terminal | KernelCe
             for item in await for_user(core.connection, items):
                 await _ask(core, item, front_end, card, heard)
             await until(core.connection, run, lambda now, seen=seen: now != seen)
+
+
+async def ask_about_other_books(core: Core, run: str, front_end: Terminal | KernelCell) -> None:
+    """Like `ask_user`, for each call of a block that asks about another book. No snapshot announces those."""
+    be_patient()
+    asked: set[str] = set()
+    with _logging_errors(run), suppress(AgentbookError):  # the block itself raises it
+        while True:
+            await asyncio.sleep(_POLL_SECONDS)
+            items = await _questions(core, (await storage.require(core.connection, run)).snapshot)
+            for item in await for_user(core.connection, items):
+                if item.other_book and item.subject not in asked:
+                    asked.add(item.subject)
+                    await _ask(core, item, front_end, None, asyncio.Event())
 
 
 @contextmanager
@@ -159,15 +174,19 @@ async def _prompt_while_open(
 
 
 async def _prompt(core: Core, item: Waiting, front_end: Terminal | KernelCell) -> None:
-    prompt = "Your answer: "
-    if item.kind == "approval":
-        prompt = f"Approve {sentence(redacted(item.call), 80)}? [{typed_answers(item)}] "
     while front_end.can_prompt:
+        prompt = "Your answer: "
+        if item.kind == "approval":
+            prompt = f"Approve {sentence(redacted(item.call), 80)}? [{typed_answers(item)}] "
         line = await front_end.read_line(PREFIX + prompt)
         try:
             if await submit_line(core, item, line.strip()):
-                return
-            if line.strip():
+                left = await _open_question(core, item.run, item.subject) if item.other_book else None
+                if left is None:
+                    return
+                item = (await for_user(core.connection, [left]))[0]
+                front_end.show(_line(f"The call also needs its own approval: {summary(item, _LONGEST_QUESTION)}"))
+            elif line.strip():
                 front_end.show(_line("That is not an answer. Type one of those in the brackets."))
         except OperationRejected as rejection:
             front_end.show(_line(str(rejection)))
@@ -208,6 +227,8 @@ async def submit_line(core: Core, item: Waiting, line: str) -> bool:
     match name:
         case "keep":
             await operations.keep(core, item.run, item.subject)
+        case "allow_effects":
+            await operations.allow_effects(core, item.run, item.subject)
         case "deny":
             await decide(False, reason=argument or None)
         case "edit_arguments":

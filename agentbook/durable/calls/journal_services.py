@@ -9,7 +9,7 @@ from typing import NamedTuple
 from agentbook.durable.calls import gate
 from agentbook.durable.calls.call_previews import PreviewPort
 from agentbook.durable.calls.model_concurrency import ModelSlots
-from agentbook.durable.calls.reuse_ports import CodePort, CopiesPort
+from agentbook.durable.calls.reuse_ports import CodePort, CopiesPort, OtherBooksPort
 from agentbook.durable.calls.step_roles import TallyPort
 from agentbook.durable.calls.tool_call_types import Answers, CodeHost, ToolContextPort, no_answers
 from agentbook.durable.journal.fenced_writer import Writer
@@ -49,6 +49,7 @@ class JournalServices:
         copies: the interceptor that answers from an earlier run. It also decides about questions and sleeps.
         code: set if the records of calls name their code.
         holds: the interceptors that hold every effect for an approval, such as that of ``step=True``.
+        other_books: set if the run may have had its effects in another book.
         earlier_calls: returns the calls in this run's tree that a new call could repeat.
         record_late: records a late result in the background.
         previews: shows viewers what the calls in flight do.
@@ -64,6 +65,7 @@ class JournalServices:
     copies: CopiesPort | None = None
     code: CodePort | None = None
     holds: tuple[gate.Interceptor, ...] = ()
+    other_books: OtherBooksPort | None = None
     earlier_calls: Callable[[], Awaitable[list[EarlierCall]]] | None = None
     record_late: Callable[[LateResult], None] | None = None
     previews: PreviewPort | None = None

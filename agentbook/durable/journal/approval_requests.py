@@ -114,6 +114,22 @@ def _restart_id(key: str, number: int) -> str:
     return f"{approval_id(key)}{_AGAIN}{number}"
 
 
+def approval_to_ask(facts: Facts, key: str, step: str) -> str:
+    """Return the id of a step's approval. A retry asks anew if the step has been denied because of another book.
+
+    Otherwise a block could never run once its user has learned that the effect is wanted here too.
+    """
+    first = facts.questions.get(approval_id(key))
+    if first is None or all(reason.kind != "other_book" for reason in first.reasons):
+        return approval_id(key)
+    asked = [first.id, *restart_approvals(facts, key)]
+    answer = facts.answers.get(asked[-1])
+    error = facts.steps[step].error if step in facts.steps else None
+    if answer is not None and verdict(answer.value) == "denied" and error is not None and error.seq > answer.seq:
+        return _restart_id(key, len(asked))
+    return asked[-1]
+
+
 class CodeDecision(NamedTuple):
     """What replaces the approval of a call that runs code. Without either field, the call asks as any other does.
 

@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 from functools import partial
 from typing import Literal, NamedTuple, cast
 
@@ -26,7 +27,7 @@ from agentbook.durable.journal.approval_requests import approval_id, key_of_appr
 from agentbook.durable.journal.records import Question, Resolution, StepRuling, timestamp
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.resolutions import StatedOutcome
-from agentbook.durable.runs import early_answers, inputs, storage
+from agentbook.durable.runs import early_answers, inputs, other_books, storage
 from agentbook.durable.runs.call_knowledge import is_idle
 from agentbook.durable.runs.control import resume
 from agentbook.durable.runs.dispatching import halts_of
@@ -417,11 +418,17 @@ class AnswersFromInputs:
     """Reads the answers to a run's questions. Each answer is an input whose id contains the question's id.
 
     A sub-agent's answers are stored under the root run, because the root is the run that waits.
+
+    Args:
+        asked: returns the record of a question by its id.
     """
 
-    __slots__ = ("_connection", "_run", "_step")
+    __slots__ = ("_connection", "_question", "_run", "_step")
 
-    def __init__(self, connection: Connection, run: str, step: str) -> None:
+    def __init__(
+        self, connection: Connection, run: str, step: str, asked: Callable[[str], Question | None] = lambda _: None
+    ) -> None:
+        self._question = asked
         self._connection = connection
         self._run, self._step = inputs.place_of_answers(run, step)
 
@@ -429,6 +436,7 @@ class AnswersFromInputs:
         return await self.so_far(question)
 
     async def so_far(self, question: str) -> SubmittedAnswer | None:
+        await other_books.approve_if_allowed(self._connection, self._question(question))
         stored = await inputs.get(self._connection, self._run, self._step, f"answer:{question}")
         if stored is None or stored.is_void or stored.state == "closed":
             return None

@@ -37,6 +37,7 @@ ASKING = ("question", "approval")
 AnswerName = Literal[
     "approve",
     "approve_for_run",
+    "allow_effects",
     "edit_arguments",
     "pretend",
     "keep",
@@ -59,6 +60,8 @@ AnswerName = Literal[
 
 MAY_REPEAT = "may repeat an effect"
 """What every view says about such an answer."""
+
+ALLOW_EFFECTS = "Run its effects here too"
 
 _AMENDMENTS = ("approve_for_run", "edit_arguments", "pretend")
 
@@ -164,6 +167,7 @@ class Waiting:
         mixed_scripts: the warning with which the `prompt` of an approval ends, or "".
         takes_result: True if an approval may supply the call's result.
         held_by_fork: True if the call needs an approval because a fork would make it for real.
+        other_book: the one of the `reasons` which says that the call's notebook has had effects in another book, or "".
         may_repeat: True if the call to approve may repeat an effect, as far as is known now.
         earlier: the earlier call with which the call to approve is compared, if there is one.
         overrides: for a `mismatch`, the changes for `Run.override` that the journal can take.
@@ -206,6 +210,7 @@ class Waiting:
     mixed_scripts: str = ""
     takes_result: bool = False
     held_by_fork: bool = False
+    other_book: str = ""
     may_repeat: bool = False
     earlier: EarlierVersion | None = None
     executing_in: str = ""
@@ -244,6 +249,11 @@ class Waiting:
         if self.executing_in and self.known != "returned":
             return f"{self.executing_in} is still executing it. {HOW_TO_END_A_CALL}"
         return "You can record its outcome once no process is working on the run." if self.is_busy else ""
+
+    @property
+    def waits_only_for_other_book(self) -> bool:
+        """True if `Run.allow_effects` alone lets the call run."""
+        return bool(self.other_book) and len(self.reasons) == 1
 
     @property
     def repeats_original(self) -> bool:
@@ -300,6 +310,8 @@ class Waiting:
 def permitted_answers(item: Waiting) -> tuple[PermittedAnswer, ...]:
     """Decide how a pending item may be answered, from its facts alone. No view or command has rules of its own."""
     match item.kind:
+        case "approval" if item.other_book:
+            answers = _for_other_book(item)
         case "approval":
             answers = _for_approval(item)
         case "halt" | "unknown":
@@ -353,6 +365,18 @@ def _for_approval(item: Waiting) -> Iterator[PermittedAnswer]:
         yield _for_run(item, "cancel", "Stop here")
     elif item.takes_result:
         yield pretend
+
+
+def _for_other_book(item: Waiting) -> Iterator[PermittedAnswer]:
+    """Add the notebook's own answer. None is the default, because only the user knows what the other book was for."""
+    for answer in _for_approval(item):
+        if answer.name == "approve":
+            code = f"book.get({item.run!r}).allow_effects({item.position or item.subject!r})"
+            command = shell_command("allow-effects", item.run, item.position or item.subject)
+            yield PermittedAnswer("allow_effects", ALLOW_EFFECTS, code, command, may_repeat=True)
+            yield replace(answer, label="Approve only this call")
+        else:
+            yield replace(answer, is_default=False)
 
 
 def _for_unknown_outcome(item: Waiting) -> Iterator[PermittedAnswer]:

@@ -24,9 +24,11 @@ from typing import Literal, NamedTuple, cast, get_args
 
 from agentbook.base.edited_parts import TryReason
 from agentbook.base.notices import redacted
+from agentbook.durable.runs.pending_items import ALLOW_EFFECTS, MAY_REPEAT
 from agentbook.views import markdown, tables, words
 from agentbook.views.batch.answer_columns import WHOLE, AnswerColumns, Fields, Path, columns_for, flattened
-from agentbook.views.batch.results import BatchRow, Results, Score
+from agentbook.views.batch.results import BatchRow, Results, Score, question_of_batch
+from agentbook.views.chat import asks
 from agentbook.views.comparison import in_html, in_text, word_diff
 from agentbook.views.html import breakable, figure
 from agentbook.views.reads import ReadsLine, buttons_for, listed, question_line
@@ -40,6 +42,7 @@ _STATIC_ROWS = 20
 _MOST_CAUSES = 3
 _CELL_CHARS = 120
 _REASON_CHARS = 400
+_QUESTION_CHARS = 1_000
 _COMPARED_CHARS = 2_000  # characters of two outputs that are searched for their difference
 _CONTEXT_CHARS = 30
 _MOST_PIECES = 13  # a word diff with more pieces is shown as the two whole texts
@@ -270,6 +273,7 @@ class BatchCard:
             "head": self._head(""),
             "summary": self._summary(),
             "question": asdict(buttons_for(doubts)) if doubts else None,
+            "allow_effects": f"{ALLOW_EFFECTS} ({MAY_REPEAT})" if self._batch.other_book else "",
             "fraction": self._fraction(),
             "columns": self._headings(layout),
             "lines": lines,
@@ -308,6 +312,7 @@ class BatchCard:
         lines = [
             joined(named, self.headline()),
             question and question.text,
+            self._batch.other_book and _text(question_of_batch(self._batch.other_book), _QUESTION_CHARS),
             why,
             *averages,
             *self._notes(),
@@ -387,6 +392,10 @@ class BatchCard:
     def _summary(self) -> str:
         question = self._question()
         parts = [] if question is None else [f"<div>{question.html}</div>"]
+        other_book = self._batch.other_book
+        if other_book is not None:
+            asked = f"⚠ {other_book.other_book} So the rows wait before their effects."
+            parts.append(f'<div><b class="ab-stale">{escape(asked)}</b>{asks.hint(other_book.hint)}</div>')
         why = escape(self._why_it_ran())
         if why:
             named = re.sub("\0(.*?)\0", r"<code><bdi>\1</bdi></code>", why)

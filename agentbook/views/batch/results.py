@@ -12,9 +12,11 @@ from pydantic_core import to_jsonable_python
 
 from agentbook.base import codec
 from agentbook.base.edited_parts import TryReason
+from agentbook.base.effect_markers import Effects
 from agentbook.base.errors import ValueNotJournalable
 from agentbook.base.usage import NO_USAGE, Usage
 from agentbook.durable.calls.rereads import AnswerDoubt
+from agentbook.durable.runs.pending_items import Waiting
 from agentbook.durable.runs.snapshots import Try
 
 _FAILURES_TO_STOP = 5
@@ -46,6 +48,8 @@ class BatchRow:
         before: The row with which this one is compared. Set it with `compare_with`.
         tools: The number of calls of each tool or step. It is read only in a notebook, like `reused`.
         reused: The number of calls that came from earlier tries.
+        effects: Its real effects, for the marker of a saved card. They too are read only in a notebook.
+        other_book: Its call that asks about another book's effects, if it waits for one.
         saved: For a case, what its reused calls took when they were made.
         held_tool: For a case, the tool whose call has ended it, because that needed an approval.
         case: The name of an evaluation's case, whose expected output is `expected`.
@@ -65,6 +69,8 @@ class BatchRow:
     outdated: Sequence[TryReason] = ()
     is_started: bool = False
     tools: Mapping[str, int] = field(default_factory=dict[str, int])
+    effects: Effects | None = None
+    other_book: Waiting | None = None
     held_tool: str | None = None
     case: str | None = None
     expected: object = None
@@ -176,7 +182,7 @@ class BatchTally:
             self.counts["earlier"] += 1
         else:
             self.counts[row.status] += 1
-        if row.status != "completed":
+        if row.status != "completed" and row.other_book is None:  # the batch asks that once, for all rows
             first_line = (row.error or "").partition("\n")[0]
             cause = (row.status, first_line.replace(row.run, "…"))
             number, example = self.causes.get(cause, (0, row.run))
@@ -202,11 +208,22 @@ class Results:
         self.number = number
         self.tally = BatchTally()
 
+    @property
+    def other_book(self) -> Waiting | None:
+        """A call that stands for all those that ask about another book's effects."""
+        return next((row.other_book for row in self.rows if row.other_book), None)
+
     def finish(self) -> None:
         """Count rows that all have their results."""
         for row in self.rows:
             self.tally.count(row, earlier=True)
         self.tally.is_over = True
+
+
+def question_of_batch(call: Waiting) -> str:
+    """Word the question about another book's effects once for all rows, with the code that answers it."""
+    answer = next(answer for answer in call.answers if answer.name == "allow_effects")
+    return f"{call.other_book} So the rows wait before their effects. To run them here too: {answer.code}"
 
 
 def _error_type(row: BatchRow) -> str | None:

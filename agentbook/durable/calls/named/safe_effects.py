@@ -85,7 +85,11 @@ class SafeEffects:
             return False
         has_namesake = any(start.replay == "safe" and facts.steps[start.name].asked == call.asked for start in related)
         follows_cleanup = any(start.cleans_up_after for start in related)  # it may need what that step has released
-        if has_namesake or follows_cleanup or self.counts(call):
+        return has_namesake or follows_cleanup or self.hold_key(call)
+
+    def hold_key(self, call: StepCall) -> bool:
+        """Return True if a safe step is known to be an effect. Otherwise let it start, but not read its key."""
+        if self.counts(call):
             return True
         self._unadmitted.add(call.name)
         return False

@@ -49,7 +49,7 @@ from agentbook.durable.calls.replay.code_execution import (
     execution_of,
 )
 from agentbook.durable.calls.replay.code_tasks import CodeTask, running_steps
-from agentbook.durable.journal.approval_requests import CallToApprove, approval_id
+from agentbook.durable.journal.approval_requests import CallToApprove, approval_to_ask
 from agentbook.durable.journal.records import Answer, Mismatch, StepAbandoned
 from agentbook.durable.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.durable.journal.workflow_records import Metadata
@@ -328,7 +328,7 @@ class StepRunner:
     async def _ask_approval(self, call: StepCall, request: CallToApprove) -> None:
         """Wait until the user has approved or denied a step. The answer holds only for the step's present digest."""
         self._checks.not_inside("a step that needs an approval, such as", request.tool)
-        id_ = approval_id(step_key(self._place.run, self._place.step, call.name))
+        id_ = approval_to_ask(self._steps.facts, step_key(self._place.run, self._place.step, call.name), call.name)
         answer = await self._waits.ask(id_, request, bool, raw=True, step=call)
         self._steps.decisions[call.name, call.digest] = cast("Answer", answer)
 
