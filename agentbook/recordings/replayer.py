@@ -8,25 +8,29 @@ from __future__ import annotations
 
 import copy
 import sys
-from collections.abc import AsyncIterator, Collection, Iterator
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, cast
 
 from pydantic import JsonValue
 
 from agentbook.agents.authoring import Agent, BaseAgent, Runnable, SubAgent
+from agentbook.agents.worker.interceptors import ReuseInterceptors
 from agentbook.base import codec
 from agentbook.base.clock import SettableClock
 from agentbook.base.differences import first_difference
-from agentbook.base.errors import ConfigError, NotRecorded, ReplayMismatch
+from agentbook.base.errors import ConfigError, NotRecorded, ReplayMismatch, ValueNotJournalable
 from agentbook.base.settings import Settings
 from agentbook.book import LoadedRun
+from agentbook.durable.calls.gate import NewCall, NewStep
+from agentbook.durable.calls.reuse_ports import CodePort
 from agentbook.durable.journal.approval_requests import prompt_of
+from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.payloads import filled
 from agentbook.durable.journal.reader import read_journal
-from agentbook.durable.journal.records import Claim, Commit, Pause, Question, Record, Timer
+from agentbook.durable.journal.records import Claim, Commit, Pause, Question, Record, StepError, StepValue, Timer
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs.snapshots import RunSnapshot, StepSnapshot, StopRequest
 from agentbook.history.run_history import History
@@ -35,12 +39,14 @@ from agentbook.jetstream.client.streams import Names
 from agentbook.models.model import ask, requesting_for
 from agentbook.recordings.recorded_model import RecordedModel
 from agentbook.reuse.dry_run import DryRun
+from agentbook.reuse.earlier_runs import EarlierRuns
 from agentbook.reuse.scratch_book import FIRST_WRITE, ScratchBook
 from agentbook.views.untrusted_text import clipped
 
 _Woken = Literal["timer", "input"] | None
 
 _SHOWN = 300
+_SHOWN_ARGUMENTS = 4000
 _BOOKKEEPING = ("claim", "observed", "step.skipped", "key.revoked", "replaced")
 """The kinds of records that a replay of unchanged code may add."""
 
@@ -74,6 +80,42 @@ class _RecordedTurn(NamedTuple):
         if isinstance(self.end, Commit) and self.end.advancing:
             return self.end
         return None
+
+
+class _WatchedCalls(EarlierRuns):
+    """Notes the calls for which the journal has no outcome. No recording answers them.
+
+    Attributes:
+        bookkeeping: the keys of an adapter's own steps, which have no effects. `new` has all other calls.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.new: list[NewCall] = []
+        self.bookkeeping: set[str] = set()
+
+    def interceptors(self, run: RunSnapshot, writer: Writer, code: CodePort | None) -> ReuseInterceptors:
+        found = super().interceptors(run, writer, code)
+        return found._replace(first=(self._note, *found.first), last=lambda: None)
+
+    def _note(self, call: NewCall) -> None:
+        role = call.role if isinstance(call, NewStep) else None
+        if role is not None and role.is_bookkeeping and call.replay == "safe":
+            self.bookkeeping.add(call.key)
+        else:
+            self.new.append(call)
+
+
+class _TurnReplay(DryRun):
+    """A dry run that continues to the code's own first new call, and knows its arguments."""
+
+    def __init__(self, book: ScratchBook, redactor: Redactor, run: RunSnapshot, code: Runnable) -> None:
+        super().__init__(book, redactor, run, code)
+        self.earlier = self.calls = _WatchedCalls()
+
+    async def _hold(self, name: str, key: str) -> None:
+        if key not in self.calls.bookkeeping:
+            await super()._hold(name, key)
 
 
 async def differences(run: LoadedRun, code: Runnable, allowed_hosts: Collection[str], *, strict: bool) -> list[str]:
@@ -142,15 +184,42 @@ class _Comparison:
     async def _replay(self, run: LoadedRun, turn: _RecordedTurn, code: Runnable) -> tuple[DryRun, _Drift | None]:
         snapshot = _snapshot_during(run.snapshot, turn)
         book = self._book_during(snapshot, turn)
-        dry_run = DryRun(book, self._redactor, snapshot, code)
+        dry_run = _TurnReplay(book, self._redactor, snapshot, code)
         dry_run.cache.keep(run.id, snapshot.step_name, copy.deepcopy(turn.fold))
         # A finished turn may still end as recorded: the held call can be the loser of a race.
         async with dry_run.replayed(lambda: turn.commit is None):
             written = await _first_new_record(book, snapshot)
             drift = await self._changed_request(dry_run) or self._changed_course(run, turn, dry_run, written)
-        if drift is not None and book.misses:  # a block reports a miss only when it is left
+        if drift is not None and book.misses:
             drift = _changed_field("the model's request", book.misses[0])
+        elif drift is not None and not drift.has_committed:
+            new = [*dry_run.calls.new, *_call_in(written)]
+            drift = drift._replace(text=drift.text + self._about_arguments(run, new))
         return dry_run, drift
+
+    def _about_arguments(self, run: LoadedRun, new: Iterable[NewCall]) -> str:
+        """Return a line that compares the first new call with the recorded ones of its name, or ""."""
+        recorded = [call for call in History(run.filled()).calls if call.kind in ("tool", "step", "agent")]
+        for call in new:
+            namesakes = [other for other in recorded if other.name == call.name]
+            if not namesakes:
+                continue
+            try:
+                arguments = codec.plain(self._redactor.value(codec.encode(call.input)))
+            except ValueNotJournalable:
+                return ""
+            if call.kind == "step":
+                shown = clipped(_json(arguments), _SHOWN_ARGUMENTS)
+                return f"\n  The journal has only a digest of the arguments of {call.name!r}. They are now: {shown}"
+            inputs = [{"input": other.input} for other in namesakes]
+            if call.kind == "agent" and isinstance(call, NewStep):
+                children = (run.below[other.child] for other in namesakes if other.child in run.below)
+                inputs = [{"input": codec.plain(child.snapshot.input)} for child in children]
+                _, arguments = cast("dict[str, list[JsonValue]]", arguments)["args"]  # the agent's name comes first
+            difference = first_difference(inputs, {"input": arguments})
+            if difference is not None:
+                return f"\n  The nearest call of {call.name!r} differs (recorded → now): {difference}"
+        return ""
 
     def _book_during(self, snapshot: RunSnapshot, turn: _RecordedTurn) -> ScratchBook:
         messages = self._messages | self._as_message(snapshot)
@@ -206,6 +275,12 @@ class _Comparison:
             if codec.canonical(before) != codec.canonical(after):
                 return _changed_value("state", before, after)
         return None
+
+
+def _call_in(record: Record | None) -> Iterator[NewCall]:
+    """Yield the call that an approval is about. An adapter asks before the gate sees that call."""
+    if isinstance(record, Question) and record.tool:
+        yield NewCall("tool", record.tool, "unsafe", codec.Encoded(record.input))
 
 
 def _changed_value(name: str, recorded: JsonValue, written: JsonValue) -> _Drift:
@@ -300,7 +375,8 @@ def _sub_agents(run: LoadedRun, code: Runnable, by_step: dict[str, object]) -> I
 
 async def _first_new_record(book: ScratchBook, run: RunSnapshot) -> Record | None:
     for record in await read_journal(book.connection, run.run, run.step_name, start=FIRST_WRITE):
-        if record.kind not in _BOOKKEEPING:
+        role = record.role if isinstance(record, StepValue | StepError) else None
+        if record.kind not in _BOOKKEEPING and not (role is not None and role.is_bookkeeping):
             return await filled(book.connection, record)
     return None
 

@@ -42,6 +42,11 @@ class UnwrappedWrites:
             is_refused = await self._steps.on_run_loop(self._is_refused, mark, was_sent=was_sent, is_allowed=is_allowed)
             if was_sent or not (is_refused or self._is_in_memory):
                 await self._steps.record(f"{UNWRAPPED}{codec.digest(mark)[:8]}", mark)
+            if is_refused and self._is_in_memory and self._checking is None:
+                raise UsageError(
+                    f"A {method} request to {host} was not sent, because no tool wraps it, and this is only a replay. "
+                    f'{_advice(host)} In assert_replays, pass allow_hosts=["{host}"].'
+                )
             if is_refused:
                 raise UsageError(
                     f"A {method} request to {host} was not sent, because no tool wraps it, and an earlier execution "

@@ -29,6 +29,7 @@ from dataclasses import dataclass
 from pydantic import JsonValue
 
 from agentbook.base import codec
+from agentbook.base.differences import first_difference
 from agentbook.base.errors import ReplayMismatch
 from agentbook.base.ids import call_key, call_position
 from agentbook.durable.journal.approval_requests import (
@@ -164,7 +165,7 @@ def decide_tool_call(
     # The code has changed, or is not deterministic. The recorded result would answer another question, and running the
     # new call could repeat the recorded one's effect. So neither happens.
     if isinstance(recorded, ModelResponse) or not _matches(past.intent_of(recorded), name, value):
-        raise _mismatch(past, attempt, position, _describe(recorded), _rendered(name, value))
+        raise _mismatch(past, attempt, position, _describe(recorded), _rendered_beside(recorded, name, value))
     return decide_recorded_call(past, recorded, declared, on_unknown)
 
 
@@ -342,6 +343,15 @@ def _rendered(name: str, value: JsonValue) -> str:
     if len(text) > 200:
         text = text[:197] + "…"
     return f"tool {name}({text})"
+
+
+def _rendered_beside(recorded: ModelResponse | PastCall, name: str, value: JsonValue) -> str:
+    """Render a call that is not the recorded one. Long arguments may differ only in the part that is cut off."""
+    text = _rendered(name, value)
+    if isinstance(recorded, ModelResponse) or recorded.intent is None or text != _describe(recorded):
+        return text
+    difference = first_difference([{"input": recorded.intent.input}], {"input": value})
+    return text if difference is None else f"{text}, with {difference}"
 
 
 def _mismatch(past: Fold, attempt: int, position: int, recorded: str, attempted: str) -> ReplayMismatch:

@@ -15,6 +15,7 @@ from support.providers.server import ModelServer
 import agentbook
 from agentbook import (
     AgentbookError,
+    AgentbookWarning,
     AnswerInDoubt,
     ConfigError,
     FunctionAgent,
@@ -25,6 +26,7 @@ from agentbook import (
 )
 from agentbook.base.ids import CELL_REQUEST
 from agentbook.durable.runs import storage
+from agentbook.testing import assert_replays
 
 pytestmark = [
     pytest.mark.rule("no-unwrapped-write-is-repeated"),
@@ -355,3 +357,38 @@ def test_a_run_of_a_version_that_noted_no_host_does_not_send_its_request_again(b
     assert office.letters == 1
     book.allow_host("127.0.0.1")
     assert cell("Write.") == "Done."
+
+
+def test_a_replay_test_sends_the_request_only_to_a_host_that_it_allows(book, office, tmp_path):
+    clerk = FunctionAgent(office.write, name="clerk")
+    run = book.start(clerk, "Write.")
+    run.wait()
+    exported = run.export(tmp_path / "letter.jsonl")
+    for recorded in (run, exported):
+        with pytest.raises(AssertionError, match=r"A POST request to 127.0.0.1 was not sent.*allow_hosts=\["):
+            assert_replays(recorded, clerk)
+    assert office.letters == 1
+    assert_replays(exported, clerk, allow_hosts=["127.0.0.1"])
+    book.allow_host("127.0.0.1")
+    assert_replays(run, clerk)
+    assert office.letters == 3
+
+
+def test_a_replay_test_does_not_send_a_request_that_an_edit_has_added(book, office):
+    run = book.start(FunctionAgent(lambda text: office.ask(text), name="clerk"), "Write.")
+    run.wait()
+    with pytest.raises(AssertionError, match="was not sent"):
+        assert_replays(run, FunctionAgent(office.write, name="clerk"))
+    assert office.letters == 0
+
+
+def test_recording_a_finished_run_does_not_repeat_the_request(book, office, tmp_path):
+    clerk = FunctionAgent(office.write, name="clerk")
+    book.start(clerk, "Write.", run_id="letter").wait()
+    agentbook.record(tmp_path / "answers.jsonl")
+    try:
+        with pytest.warns(AgentbookWarning, match="(?s)The recording may lack replies.*was not sent"):
+            assert book.start(clerk, "Write.", run_id="letter").wait() == "Done."
+    finally:
+        agentbook.record(None)
+    assert office.letters == 1
