@@ -26,11 +26,11 @@ class EffectNotRecorded(JournalError, NotRecorded):
     """An effect has neither a recorded result nor a permission. As a `JournalError`, it halts code that catches it."""
 
 
-def recording_interceptor() -> Interceptor | None:
+def recording_interceptor(*, is_dry: bool = False) -> Interceptor | None:
     """Return the interceptor, unless calls run as usual in this process."""
     if current_answering().result_of is None and not os.environ.get(UNDER_TEST):
         return None
-    return _intercept
+    return _intercept_read if is_dry else _intercept
 
 
 def note_asked_call(key: str, tool: str, *, read_only: bool, uses_state: bool) -> None:
@@ -80,6 +80,11 @@ def _intercept(call: NewCall) -> Use | Halt | None:
             note_asked_call(call.key, call.name, read_only=call.read_only, uses_state=_uses_state(call))
         return None  # the notebook may deny it. Once approved, it passes the gate again
     return _recorded_result(call) if has_origin else Halt(_refusal_of_step(call))
+
+
+def _intercept_read(call: NewCall) -> Use | Halt | None:
+    """Leave effects to the dry run, which holds them. A halt would look like a difference to `assert_replays`."""
+    return _intercept(call) if call.read_only else None
 
 
 def _is_users_call(call: NewCall) -> bool:
