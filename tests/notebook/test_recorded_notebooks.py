@@ -1,6 +1,7 @@
 """A notebook is recorded once, and then passes nbval in an empty folder, without a key or a provider."""
 
 import nbformat
+import pytest
 from support.recorded_notebooks import FIRST_CELL, TOOLS, assert_passes_without_a_key, record, run_in_ci
 
 from agentbook.crashlab.notebook_outputs import comparable
@@ -84,6 +85,33 @@ def test_a_wait_approves_a_call_whose_result_is_recorded(tmp_path):
     assert_passes_without_a_key(tmp_path, [FIRST_CELL, TOOLS, loop, APPROVALS, turn, durable, BLOCK])
 
 
+STEP = """
+import agentbook
+
+async with agentbook.current().run("settle") as run:
+    await run.step("wire", note, "wire ")
+"""
+
+
+@pytest.mark.rule("a-replay-runs-no-effect")
+def test_a_step_fails_the_test_unless_it_is_live(tmp_path):
+    notebooks = {"named": "%agentbook record --live wire", "unnamed": ""}
+    for name, choice in notebooks.items():
+        cells = [nbformat.v4.new_code_cell(cell) for cell in ("%load_ext agentbook", choice, TOOLS, STEP) if cell]
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "billing.jsonl").touch()
+        nbformat.write(nbformat.v4.new_notebook(cells=cells), tmp_path / name / "billing.ipynb")
+
+    output = run_in_ci(tmp_path / "unnamed", tmp_path / "refused").stdout
+    assert "1 failed" in output, output
+    assert "--live wire" in output
+    assert not (tmp_path / "refused/notebooks/ledger.txt").exists()
+    for name, options in {"named": (), "unnamed": ("--agentbook-live",)}.items():
+        done = run_in_ci(tmp_path / name, tmp_path / f"ci-{name}", *options)
+        assert done.returncode == 0, done.stdout
+        assert (tmp_path / f"ci-{name}/notebooks/ledger.txt").read_text("utf-8") == "wire "
+
+
 def test_a_saved_prompt_or_notice_is_not_compared():
     saved = [
         {"output_type": "display_data", "data": {"text/plain": "", "text/html": " "}},
@@ -109,7 +137,7 @@ async def has_a_step(run, _):
     await run.step("refund", refund, 42)
 
 
-@tool(replay="safe")
+@tool(read_only=True)
 def order_shirt() -> str:
     return book.start(sizes).wait()
 
@@ -119,6 +147,7 @@ def calling(name, called, **arguments):
 
 
 payer = calling("payer", tool(name="pay", replay="unsafe", approve=True)(refund), order=42)
+agentbook.record("billing.jsonl", live=["lookup", "pay"])
 unjournaled = pydantic_ai.Agent("openai:gpt-6.1-terra", tools=[lookup])
 unjournaled.tool_plain(refund, requires_approval=True, durable=False)
 """

@@ -19,7 +19,7 @@ from support.providers.server import KEY, ModelServer
 
 GUIDE = Path(__file__).parents[2] / "docs/how-to/test.md"
 
-FIRST_CELL = "%load_ext agentbook\n%agentbook record billing.jsonl --tools refund"
+FIRST_CELL = "%load_ext agentbook\n%agentbook record billing.jsonl --live lookup"
 
 TOOLS = '''
 from agentbook import Durable, FunctionAgent, journaled, journaled_tools
@@ -69,13 +69,13 @@ def record(folder, cells):
     return notebook
 
 
-def run_in_ci(source, checkout):
+def run_in_ci(source, checkout, *options):
     """Copy the notebook and its recording to an empty folder, and return the finished command of the guide's job."""
     (checkout / "notebooks").mkdir(parents=True)
     for name in ("billing.ipynb", "billing.jsonl"):
         shutil.copy(source / name, checkout / "notebooks")
     [command] = re.findall(r"- run: (pytest .*)", GUIDE.read_text("utf-8"))
-    arguments = [sys.executable, "-m", *shlex.split(command), "--color=no"]
+    arguments = [sys.executable, "-m", *shlex.split(command), "--color=no", *options]
     return subprocess.run(arguments, cwd=checkout, env=_environment(), capture_output=True, text=True)
 
 

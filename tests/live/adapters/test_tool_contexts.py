@@ -223,9 +223,9 @@ def test_a_recorded_tool_has_its_changes_but_runs_no_code_of_their_classes(in_bl
         notes |= {"price": Decimal(2), "voucher": Voucher(item)}
 
     request.addfinalizer(lambda: agentbook.record(None))
-    agentbook.record(tmp_path / "shop.jsonl", tools=["tool"])
+    agentbook.record(tmp_path / "shop.jsonl")
     in_block(note({}))
-    agentbook.record(tmp_path / "shop.jsonl", tools=["tool"], recorded=True)
+    agentbook.record(tmp_path / "shop.jsonl", recorded=True)
     notes = {}
     with pytest.warns(AgentbookWarning, match="voucher.* because a recording cannot restore"):
         in_block(note(notes), run_id="in-ci")

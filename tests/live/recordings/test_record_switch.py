@@ -26,7 +26,7 @@ from agentbook.testing import assert_replays
 pytestmark = pytest.mark.usefixtures("live_afterwards")
 
 
-@tool(replay="safe")
+@tool(read_only=True)
 async def search(query: str) -> list[str]:
     """Orders that match."""
     return [f"{query}-1"]
@@ -143,7 +143,7 @@ def shop(ledger):
             raise ValueError("declined")
         return {"key": call.key, "on": date(2030, 1, 1)}
 
-    @tool(replay="safe")
+    @tool(read_only=True)
     def look():
         note("look")
 
@@ -158,15 +158,14 @@ def shop(ledger):
 def ledger(book, tmp_path):
     """The calls made since a run of `shop` was recorded. The recording now supplies the results of `pay`."""
     ledger = tmp_path / "ledger"
-    agentbook.record(tmp_path / "shop.jsonl", tools=["pay"])
+    agentbook.record(tmp_path / "shop.jsonl")
     assert book.start(shop(ledger), "buy").wait(DEADLINE) == "2030-01-01, then declined"
     ledger.write_text("")
-    said = agentbook.record(tmp_path / "shop.jsonl", recorded=True, tools=["pay"]).description
-    assert said.endswith("tools from the recording: pay · tools that run: look")
+    agentbook.record(tmp_path / "shop.jsonl", recorded=True)
     return ledger
 
 
-def test_the_recording_answers_for_the_named_tools_only_in_a_child_process_too(book, ledger):
+def test_the_recording_answers_for_effects_only_in_a_child_process_too(book, ledger):
     book.unregister(agent := shop(ledger))
     with crashlab.holder(agent, start="again", input="buy", fault="after_model@1") as child:
         assert child.wait() == -9
@@ -191,7 +190,7 @@ def test_a_tool_that_the_recording_answers_for_still_needs_its_approval(book, tm
 
     agent = Agent("payer", model=ScriptedModel([ToolCall("pay", {}), lambda r: r.messages[-1].output]), tools=[pay])
     for recorded in (False, True):
-        agentbook.record(tmp_path / "pay.jsonl", recorded=recorded, tools=["pay"])
+        agentbook.record(tmp_path / "pay.jsonl", recorded=recorded)
         run = book.start(agent, "pay")
         assert len(run.pending(DEADLINE)) == 1
         run.approve(f"{run.id}.agent.0.1")
@@ -199,11 +198,8 @@ def test_a_tool_that_the_recording_answers_for_still_needs_its_approval(book, tm
     assert ran == ["pay"]
 
 
-def test_a_tool_does_not_run_because_its_call_is_not_recorded_or_its_name_misspelt(book, ledger, tmp_path):
-    with pytest.raises(RunHalted, match="NotRecorded"):
-        book.start(shop(ledger), "sell").wait()
-    assert ledger.read_text() == ""
-    with pytest.raises(ConfigError, match=r"no tool pya.*look, pay"):
+def test_a_misspelt_name_in_tools_is_refused(ledger, tmp_path):
+    with pytest.raises(ConfigError, match=r"no tool pya.*pay"):
         agentbook.record(tmp_path / "shop.jsonl", recorded=True, tools=["pya"])
 
 
@@ -213,7 +209,7 @@ NOTEBOOK = '''
 %agentbook record answers.jsonl --tools search
 from agentbook import Agent, tool
 
-@tool(replay="safe")
+@tool(read_only=True)
 async def search(query: str) -> list[str]:
     """Orders that match."""
     raise KeyError("SHOP_KEY")
@@ -255,9 +251,7 @@ def their_agent(ran, model="openai:gpt-6.1-terra", **more):
 
 @pytest.mark.anyio
 @pytest.mark.parametrize(("model", "streams"), [("openai:gpt-6.1-terra", False), ("openai-chat:gpt-5.2", True)])
-async def test_a_recording_answers_for_the_model_and_named_tools_of_pydantic_ai(
-    book, provider, tmp_path, model, streams
-):
+async def test_a_recording_answers_for_the_model_and_effects_of_pydantic_ai(book, provider, tmp_path, model, streams):
     async def answers(run_id, **more):
         found = []
         async with their_agent(ran, model, **more) as agent, calling_agent(book, run_id):
@@ -276,7 +270,7 @@ async def test_a_recording_answers_for_the_model_and_named_tools_of_pydantic_ai(
     provider.say(Answer("Well.", refunds, thinking="Hm."), Answer("", (Call("final_result", {"response": [1]}),)))
     agentbook.record(file)
     live = await answers("live")
-    agentbook.record(file, recorded=True, tools=["refund"])
+    agentbook.record(file, recorded=True)
     assert await answers("again") == live
     assert (len(provider.asked), len(ran)) == (4, 4)
     assert "(recorded)" in str(book.get("again").costs())

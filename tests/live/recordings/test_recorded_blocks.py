@@ -104,14 +104,14 @@ def test_a_block_is_recorded_from_its_journal_and_replayed_under_another_id(book
     assert file.read_text("utf-8") == content
     assert (KEY in content, content.count("Refund 42."), list(tmp_path.glob("answers*"))) == (False, 1, [file])
 
-    replay(file, provider)
+    replay(file, provider, live=["refund"])
     assert (run("tools-run"), ran) == ("Refunded.", [42, 42])
-    assert replay(file, provider, tools=["refund"]).startswith("recorded · 2 answers")
+    assert replay(file, provider).startswith("recorded · 2 answers")
     assert (run("tools-do-not-run"), ran, provider.asked) == ("Refunded.", [42, 42], [])
     assert "(recorded)" in str(book.get("tools-run").costs())
 
 
-def test_a_named_tool_returns_its_value_and_raises_its_error(book, provider, file, client):
+def test_an_effect_returns_its_value_and_raises_its_error(book, provider, file, client):
     def run(run_id):
         with journaled(run_id):
             ask(client)
@@ -122,17 +122,18 @@ def test_a_named_tool_returns_its_value_and_raises_its_error(book, provider, fil
     ran = []
     [refund] = refund_tool(ran)
     provider.say(Answer("", (Call("refund", {"order": -1}), Call("refund", {"order": 42}))))
+    agentbook.record(file, live=["refund"])
     run("live")
-    replay(file, provider, tools=["refund"])
+    replay(file, provider)
     with pytest.raises(NotRecorded, match=r"input\.order: .* → 7"):  # no model has read that result
-        run("not-named-when-recorded")
-    agentbook.record(file, tools=["refund"])
+        run("live-when-recorded")
+    agentbook.record(file)
     run("live")
-    replay(file, provider, tools=["refund"])
+    replay(file, provider)
     assert (run("again"), ran) == ((date(2030, 5, 1),) * 2, [-1, 42, 7])
 
 
-def test_a_named_tool_still_needs_its_approval(book, provider, file):
+def test_a_recorded_effect_still_needs_its_approval(book, provider, file):
     ran = []
     tools = refund_tool(ran, approve=["refund"])
     agent = FunctionAgent(lambda text: LOOPS["openai"](text, Setup(tools, provider.url)), name="clerk")
@@ -142,7 +143,7 @@ def test_a_named_tool_still_needs_its_approval(book, provider, file):
         assert len(run.pending(DEADLINE)) == 1
         run.approve("1.1")
         assert run.wait() == "Refunded."
-        replay(file, provider, tools=["refund"])
+        replay(file, provider)
     assert ran == [42]
 
 
