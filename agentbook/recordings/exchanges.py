@@ -76,6 +76,7 @@ class RecordingFile:
         self._path = path
         self._exchanges: list[AnyExchange] = []
         self._places: dict[Hashable, int] = {}
+        self._by_root: dict[str, list[int]] = {}  # so that a batch's row is not compared with all the others
         self._version: object = None
 
     def exchanges(self) -> list[AnyExchange]:
@@ -102,7 +103,7 @@ class RecordingFile:
             place = _place(exchange)
             exchange = _as_stored(exchange)
             index = self._places.get(place)
-            if exchange in self._exchanges:
+            if any(self._exchanges[other] == exchange for other in self._by_root.get(root_of(exchange.run), ())):
                 return  # a replayed turn reports the same exchange again
             if index is None:
                 self._places[place] = len(self._exchanges)
@@ -112,16 +113,25 @@ class RecordingFile:
                 self._rewrite()
 
     def _append(self, exchange: AnyExchange) -> None:
+        self._by_root.setdefault(root_of(exchange.run), []).append(len(self._exchanges))
         self._exchanges.append(exchange)
         if len(self._exchanges) == 1:
             self._rewrite()
             return
-        append_line(self._path, _line(self._exchanges, len(self._exchanges) - 1))
+        append_line(self._path, self._line(len(self._exchanges) - 1))
 
     def _rewrite(self) -> None:
-        lines = [_line(self._exchanges, at) for at in range(len(self._exchanges))]
+        lines = [self._line(at) for at in range(len(self._exchanges))]
         with user_file(self._path, RECORDING) as file:
             file.writelines([to_json({_HEADER: VERSION, "writer": this_version()}) + b"\n", *lines])
+
+    def _line(self, at: int) -> bytes:
+        exchange = self._exchanges[at]
+        of_root = self._by_root[root_of(exchange.run)]
+        earlier = ((index, self._exchanges[index]) for index in reversed(of_root) if index < at)
+        if isinstance(exchange, Exchange):
+            return to_json(_model_line(exchange, earlier)) + b"\n"
+        return to_json(_block_line(exchange, earlier)) + b"\n"
 
     @contextmanager
     def _current(self) -> Generator[None]:
@@ -132,6 +142,9 @@ class RecordingFile:
             if version != self._stamp():
                 self._exchanges = read(self._path) if self._path.exists() else []
                 self._places = {_place(exchange): index for index, exchange in enumerate(self._exchanges)}
+                self._by_root = {}
+                for index, exchange in enumerate(self._exchanges):
+                    self._by_root.setdefault(root_of(exchange.run), []).append(index)
             yield
             self._version = self._stamp()
 
@@ -172,15 +185,6 @@ def _as_stored(exchange: AnyExchange) -> AnyExchange:
 
 def _is_failure(exchange: AnyExchange) -> bool:
     return isinstance(exchange, BlockExchange) and "failure" in exchange.outcome
-
-
-def _line(exchanges: list[AnyExchange], at: int) -> bytes:
-    exchange = exchanges[at]
-    root = root_of(exchange.run)
-    earlier = ((n, exchanges[n]) for n in reversed(range(at)) if root_of(exchanges[n].run) == root)
-    if isinstance(exchange, Exchange):
-        return to_json(_model_line(exchange, earlier)) + b"\n"
-    return to_json(_block_line(exchange, earlier)) + b"\n"
 
 
 def _model_line(exchange: Exchange, earlier: Iterable[tuple[int, AnyExchange]]) -> Json:

@@ -213,7 +213,7 @@ class _Comparison:
                 return f"\n  The journal has only a digest of the arguments of {call.name!r}. They are now: {shown}"
             inputs = [{"input": other.input} for other in namesakes]
             if call.kind == "agent" and isinstance(call, NewStep):
-                children = (run.below[other.child] for other in namesakes if other.child in run.below)
+                children = filter(None, (run.below.get(other.child or "") for other in namesakes))
                 inputs = [{"input": codec.plain(child.snapshot.input)} for child in children]
                 _, arguments = cast("dict[str, list[JsonValue]]", arguments)["args"]  # the agent's name comes first
             difference = first_difference(inputs, {"input": arguments})

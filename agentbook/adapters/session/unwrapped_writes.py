@@ -93,7 +93,7 @@ class UnwrappedWrites:
         book = self._steps.run.journal.writer.connection if self._checking is None else self._checking.book
         if isinstance(book, ScratchBook):
             return mark in map(unwrapped.host_mark, book.allowed_hosts)
-        return not await unwrapped.not_allowed(book, [mark])
+        return book is not None and not await unwrapped.not_allowed(book, [mark])
 
     async def _is_refused(self, mark: str, *, was_sent: bool, is_allowed: bool) -> bool:
         """Decide about a request, and mark a try that sends it."""
