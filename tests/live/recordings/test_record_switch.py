@@ -18,7 +18,7 @@ from support.providers.server import ModelServer
 
 import agentbook
 from agentbook import Agent, ModelReply, RecordedModel, ScriptedModel, ToolCall, crashlab, tool
-from agentbook.base.errors import ConfigError, JournalError, NotRecorded, RunHalted, SagaAborted
+from agentbook.base.errors import ConfigError, JournalError, NotRecorded, SagaAborted
 from agentbook.history.previews import PreviewSender
 from agentbook.notebook.magics import BookMagics
 from agentbook.testing import assert_replays
