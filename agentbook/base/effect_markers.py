@@ -16,7 +16,7 @@ from urllib.parse import quote, unquote
 from agentbook.base.notices import first_few
 
 _ATTRIBUTE = re.compile(rb"data-agentbook-effects='([\w%:=,.~ -]+)'")
-_ITEM = re.compile(r"(\w+:\w+):(\d{1,18}):(\w+):((?:[\w%.~-]{0,600}=\d{1,12},?){1,20})", re.ASCII)
+_ITEM = re.compile(r"(\w+:\w+):(\d{1,18}):(\w+):(\w*):((?:[\w%.~-]{0,600}=\d{1,12},?){1,20})", re.ASCII)
 _MOST_NAMED = 3
 
 
@@ -28,12 +28,14 @@ class Effects(NamedTuple):
         seq: the sequence of the newest one's record, by which a later state of the same work is recognized.
         stamp: a digest of that record's time, by which a copy of the book recognizes the record.
         calls: the number of calls by the name of the tool or step. The empty name stands for all others.
+        file: a digest of the host and the path of the notebook that has first shown them, if its kernel knew these.
     """
 
     work: str
     seq: int
     stamp: str
     calls: Counter[str]
+    file: str = ""
 
     @property
     def book(self) -> str:
@@ -43,7 +45,7 @@ class Effects(NamedTuple):
         named = Counter(dict(self.calls.most_common(_MOST_NAMED)))
         named[""] += self.calls.total() - named.total()
         calls = ",".join(f"{quote(name, safe='')}={count}" for name, count in named.items() if count)
-        return f"{self.work}:{self.seq}:{self.stamp}:{calls}"
+        return f"{self.work}:{self.seq}:{self.stamp}:{self.file}:{calls}"
 
 
 type Shown = dict[str, Effects]
@@ -70,10 +72,10 @@ def to_text(found: Iterable[Effects]) -> str:
 
 def from_text(text: str) -> list[Effects]:
     found: list[Effects] = []
-    for work, seq, stamp, calls in _ITEM.findall(text):
+    for work, seq, stamp, file, calls in _ITEM.findall(text):
         pairs = (call.partition("=") for call in calls.rstrip(",").split(","))
         counts = Counter({unquote(name): int(count) for name, _, count in pairs if count.isdigit()})
-        found.append(Effects(work, int(seq), stamp, counts))
+        found.append(Effects(work, int(seq), stamp, counts, file))
     return found
 
 

@@ -138,6 +138,12 @@ def whose(original: Origin | None, now: Origin | None) -> Literal["own", "other"
     return "other" if is_replaced else "gone"
 
 
+def has_copied_cell(original: Origin, now: Origin) -> bool:
+    """Return whether a notebook has a copy of another one's ``%%turn``, whose run it cannot use."""
+    is_others = original.turn is not None and whose(original, now) == "other"
+    return is_others and _has_id_or_text(Path(now.notebook), original, by_text=True)
+
+
 def _is_pair(one: Path, other: Path) -> bool:
     """Return whether two files differ only in their suffixes, as the two forms of a notebook do in jupytext."""
     return "" not in (one.suffix, other.suffix) and one != other and one.with_suffix("") == other.with_suffix("")

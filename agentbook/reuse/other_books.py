@@ -7,17 +7,18 @@ repeat it until the user has answered.
 from __future__ import annotations
 
 import socket
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from agentbook.base import effect_markers
 from agentbook.base.effect_markers import Effects, Shown
-from agentbook.base.ids import CELL_RECEIPTS, text_token
+from agentbook.base.ids import CELL_RECEIPTS, root_of, text_token
 from agentbook.durable.calls.gate import NewCall, NewStep
 from agentbook.durable.journal.approval_requests import approval_id
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.records import ApprovalReason, decode
-from agentbook.durable.runs import other_books
+from agentbook.durable.runs import other_books, storage
 from agentbook.durable.runs.snapshots import Origin, RunSnapshot
 from agentbook.jetstream.client.connection import Connection
 from agentbook.jetstream.client.streams import JOURNAL
@@ -34,14 +35,18 @@ class _Known:
 
     Attributes:
         notebook: the notebook that this kernel executes, if it knows the file.
-        seen: the effects of other books which that notebook has shown.
+        has_copied_cell: returns whether the second notebook has a copy of the first one's cell, with its own runs.
+        seen: the effects of other books, and of such cells, which that notebook has shown.
+        own: the effects that it has shown and that need no question.
         stored_for: the notebook's path and its `effect_markers.shown_in` when `seen` was last stored.
         allowed: the effects that the user had allowed at the last look.
     """
 
     notebook: Origin | None = None
     is_temporary: bool = False
+    has_copied_cell: Callable[[Origin, Origin], bool] = lambda _original, _now: False
     seen: Shown = field(default_factory=dict[str, Effects])
+    own: Shown = field(default_factory=dict[str, Effects])
     stored_for: tuple[str, Shown] | None = None
     allowed: Shown = field(default_factory=dict[str, Effects])
 
@@ -67,12 +72,28 @@ async def declare_temporary(connection: Connection) -> None:
 def marker(book: str, own: Shown) -> str:
     """Return the attribute of an output that shows the effects `own` of a book."""
     known = _books.get(book, _Known())
-    return "" if known.is_temporary else effect_markers.attribute((known.unanswered(known.seen) | own).values())
+    if known.is_temporary:
+        return ""
+    own = {work: effects._replace(file=_file_of(known.notebook)) for work, effects in own.items()}
+    return effect_markers.attribute((known.unanswered(known.seen) | own).values())
+
+
+def _file_of(origin: Origin | None) -> str:
+    return "" if origin is None else text_token(f"{origin.host} {origin.notebook}")[:6]
 
 
 def has_file(origin: Origin | None) -> bool:
     """Return whether a notebook can ask. A job's kernel does not know the file, and a visitor cannot answer."""
     return origin is not None and not (origin.nameless or origin.visitor)
+
+
+async def open_notebook(
+    connection: Connection, origin: Origin | None, has_copied_cell: Callable[[Origin, Origin], bool]
+) -> None:
+    """Call `read_notebook` for a book that has just been opened, before a save erases the outputs."""
+    if has_file(origin):
+        _books.setdefault(await connection.book_id(), _Known()).has_copied_cell = has_copied_cell
+        await read_notebook(connection, origin)
 
 
 async def read_notebook(connection: Connection, origin: Origin | None) -> Shown:
@@ -86,24 +107,39 @@ async def read_notebook(connection: Connection, origin: Origin | None) -> Shown:
     in_file = effect_markers.shown_in(Path(origin.notebook))
     if known.stored_for != (origin.notebook, in_file):
         # After a rename, the new file may already lack what the old one has shown.
-        stored = await _store_seen(connection, origin, effect_markers.newest(in_file.values(), known.seen.values()))
+        shown = effect_markers.newest(in_file.values(), known.seen.values())
+        stored = await _store_seen(connection, known, origin, shown)
         known.seen = effect_markers.newest(known.seen.values(), stored.values())
         known.stored_for = origin.notebook, in_file
     return await known.still_unanswered(connection, known.seen)
 
 
-async def _store_seen(connection: Connection, origin: Origin, shown: Shown) -> Shown:
-    foreign = [effects for effects in shown.values() if not await _is_recorded(connection, effects)]
+async def _store_seen(connection: Connection, known: _Known, origin: Origin, shown: Shown) -> Shown:
+    foreign: list[Effects] = []
+    for effects in shown.values():
+        if effect_markers.covers(known.own, effects):
+            continue
+        if await _is_own(connection, known, origin, effects):
+            known.own[effects.work] = effects
+        else:
+            foreign.append(effects)
     seen = await other_books.add(connection, f"{CELL_RECEIPTS}/other-books-{text_token(origin.notebook)}", foreign)
     return {} if seen and await connection.blobs.get(_TEMPORARY) else seen
 
 
-async def _is_recorded(connection: Connection, effects: Effects) -> bool:
-    """Return whether effects are this book's own. A copy of a book has another id, but the same records."""
-    if effects.book == await connection.book_id():
+async def _is_own(connection: Connection, known: _Known, origin: Origin, effects: Effects) -> bool:
+    """Return whether a notebook finds the run of some effects in this book, and so does not repeat them."""
+    is_this_book = effects.book == await connection.book_id()
+    if is_this_book and effects.file == _file_of(origin):
         return True
-    stored = await connection.at(JOURNAL, effects.seq) if await connection.copy_id() else None
-    return stored is not None and stamp_of(decode(stored.data, stored.seq)) == effects.stamp
+    if not (is_this_book or await connection.copy_id()):  # a copy of a book has another id, but the same records
+        return False
+    stored = await connection.at(JOURNAL, effects.seq)
+    record = stored and decode(stored.data, stored.seq)
+    if record is None or stamp_of(record) != effects.stamp:
+        return is_this_book  # a purged run has its own question
+    run = await storage.load(connection, root_of(record.run))
+    return not (run and run.snapshot.origin and known.has_copied_cell(run.snapshot.origin, origin))
 
 
 class OtherBooks:
@@ -141,7 +177,7 @@ class OtherBooks:
     async def _reason(self, key: str) -> ApprovalReason | None:
         unanswered = await self._unanswered()
         if unanswered:
-            return other_books.reason_about(unanswered)
+            return other_books.reason_about(unanswered, await self._writer.connection.book_id())
         # A replayed step finds its answer, which may be a denial, only by asking again.
         asked = self._writer.fold.facts.questions.get(approval_id(key))
         return next((reason for reason in asked.reasons if reason.kind == "other_book"), None) if asked else None
@@ -159,6 +195,6 @@ class OtherBooks:
         if self._seen is None:
             is_local = origin.host == socket.gethostname()
             in_file = effect_markers.shown_in(Path(origin.notebook)) if is_local else {}
-            self._seen = await _store_seen(connection, origin, in_file)
+            self._seen = await _store_seen(connection, known, origin, in_file)
         of_run = await known.still_unanswered(connection, self._seen)
         return effect_markers.newest(in_kernel.values(), of_run.values())

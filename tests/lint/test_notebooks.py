@@ -93,6 +93,10 @@ def test_each_widget_is_followed_by_what_shows_without_it(notebook):
             )
 
 
+def test_it_makes_no_student_ask_about_its_effects(path):
+    assert "data-agentbook-effects" not in path.read_text("utf-8")
+
+
 def test_it_names_no_path_of_one_machine(path):
     assert ABSOLUTE.findall(path.read_text("utf-8")) == []
 

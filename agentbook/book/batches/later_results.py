@@ -19,6 +19,7 @@ from agentbook.jetstream.client.connection import Connection
 from agentbook.reuse.made_effects import as_work
 from agentbook.views.batch.results import BatchRow, BatchTally, Results
 
+_TABLE_IS_OLDER = "Some rows have finished after the call returned. To get their results, run it again."
 _READERS = 32
 _SOON_SECONDS = 0.3  # a notice may precede the save that it announces
 _POLL_SECONDS = 10.0
@@ -84,6 +85,8 @@ def _with_rows(batch: Batch, changed: dict[int, BatchRow]) -> Batch:
     later.tally = BatchTally()
     for name in ("notes", "reuse", "doubts", "judged", "is_over"):
         setattr(later.tally, name, getattr(batch.tally, name))
+    if _TABLE_IS_OLDER not in later.tally.reuse and any(row.status == "completed" for row in changed.values()):
+        later.tally.reuse = [*later.tally.reuse, _TABLE_IS_OLDER]
     for row in later.rows:
         if row.status is not None:
             later.tally.count(row, earlier=not row.is_started)

@@ -10,7 +10,6 @@ import logging
 import threading
 from collections.abc import Collection
 
-from agentbook.base import effect_markers
 from agentbook.base.effect_markers import Effects, Shown
 from agentbook.base.errors import AgentbookError
 from agentbook.base.notices import echo, first_few
@@ -19,6 +18,7 @@ from agentbook.book.runtime.services import Runtime
 from agentbook.cell_identity.origin import here
 from agentbook.durable.journal.approval_reasons import OTHER_BOOK
 from agentbook.durable.runs import storage
+from agentbook.durable.runs.other_books import reason_about
 from agentbook.history.stored_calls import read_histories
 from agentbook.jetstream.client.connection import Connection
 from agentbook.reuse import made_effects, other_books
@@ -71,7 +71,7 @@ class _CellEffects:
             return
         self._markers.append(other_books.marker(core.book_id, shown))
         if unanswered:
-            question = OTHER_BOOK.format(detail=effect_markers.in_words(unanswered.values()))
+            question = OTHER_BOOK.format(detail=reason_about(unanswered, core.book_id).detail)
             echo(f"{question} So run {first_few(working, 3)} will wait before an effect. Answer in book.pending().")
 
     def _after_cell(self, _: object) -> None:

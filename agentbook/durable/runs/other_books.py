@@ -12,7 +12,7 @@ from agentbook.base import effect_markers
 from agentbook.base.effect_markers import Effects, Shown
 from agentbook.base.errors import RunEnded, RunNotFound
 from agentbook.base.ids import CELL_RECEIPTS, root_of
-from agentbook.durable.journal.approval_reasons import ABOUT_OTHER_BOOK, is_only_about_other_book
+from agentbook.durable.journal.approval_reasons import ABOUT_OTHER_BOOK, IN_OTHER_BOOK, is_only_about_other_book
 from agentbook.durable.journal.records import ApprovalReason, NamedCall, Question
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs import inputs, storage
@@ -22,9 +22,11 @@ from agentbook.jetstream.client.connection import Connection
 _ALLOWED = f"{CELL_RECEIPTS}/other-books"
 
 
-def reason_about(shown: Shown) -> ApprovalReason:
+def reason_about(shown: Shown, book: str) -> ApprovalReason:
+    """Return the reason for which an effect asks in the book with this id."""
+    place = "in another copy of its file" if all(each.book == book for each in shown.values()) else IN_OTHER_BOOK
     named = [NamedCall(id=str(effects), label=effect_markers.in_words([effects])) for effects in shown.values()]
-    return ApprovalReason(kind="other_book", calls=named, detail=effect_markers.in_words(shown.values()))
+    return ApprovalReason(kind="other_book", calls=named, detail=f"{effect_markers.in_words(shown.values())} {place}")
 
 
 def named_in(question: Question) -> list[Effects]:

@@ -16,15 +16,17 @@ BUSY = "busy.txt"
 
 _SETUP = f"""
 %load_ext agentbook
-import asyncio, re, secrets, time
+%agentbook up --dir store
+import asyncio, os, re, secrets, time
 from pathlib import Path
 from agentbook import Agent, ToolCall, tool
 
-get_ipython().events.register("pre_run_cell", lambda info: Path({BUSY!r}).write_text(info.cell_id or ""))
-get_ipython().events.register("post_run_cell", lambda result: Path({BUSY!r}).write_text(""))
+WORLD = Path(os.environ["AGENTBOOK_DIR"]).with_name("notebooks")  # the same for a clone, which has another book
+get_ipython().events.register("pre_run_cell", lambda info: (WORLD / {BUSY!r}).write_text(info.cell_id or ""))
+get_ipython().events.register("post_run_cell", lambda result: (WORLD / {BUSY!r}).write_text(""))
 
 def append(name, line):
-    with open(name, "a") as file:
+    with open(WORLD / name, "a") as file:
         print(line, file=file)
 
 async def model(request):
@@ -59,6 +61,9 @@ def email(number: int, note: str) -> str:
 
 billing = Agent("billing", model=model, tools=[refund, email], instructions="Be brief.")
 """
+
+RECEIPT = re.compile(r"Paid by|Sent\.")
+"""What a card shows for an effect."""
 
 AGENT_CELL = 1
 FIRST_MESSAGE = 2

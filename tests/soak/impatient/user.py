@@ -25,6 +25,7 @@ from playwright.sync_api import Browser, ElementHandle, Locator, Page
 from playwright.sync_api import Error as BrowserError
 from soak.impatient import shop
 from support.deadlines import BROWSER_DEADLINE_MS
+from support.git import commit_and_clone
 from support.jupyter_lab import KERNEL, Lab, NotebookPage
 
 _NAME = "shop.ipynb"
@@ -32,7 +33,7 @@ _NOTEBOOK = "jupyterapp.shell.currentWidget.content"
 _HAS_ENDED = "window.lastCommand.hasEnded"
 _WEIGHTS = {
     "run": 5, "edit": 4, "run_all": 4, "interrupt": 2, "restart": 1, "reload": 1, "clear_outputs": 1, "save": 1,
-    "split": 2, "merge": 2, "move": 1, "nbstripout": 1, "answer": 6,
+    "split": 2, "merge": 2, "move": 1, "nbstripout": 1, "clone": 1, "move_file": 1, "answer": 6,
 }  # fmt: skip
 _PAUSES = (0, 0, 0.2, 0.5, 1)  # seconds
 
@@ -110,7 +111,13 @@ def _changes_of_follow_up(user: User, action: str, cell: Cell) -> set[str]:
     return set()
 
 
+def leaves_its_book_without_a_receipt(user: User, action: str, _: Cell) -> bool:
+    """A notebook whose saved outputs show no effect cannot tell another book of any."""
+    return action in ("clone", "move_file") and not user.page.locator(".agentbook-saved", has_text=shop.RECEIPT).count()
+
+
 LIMITS = (
+    leaves_its_book_without_a_receipt,
     splits_or_merges_and_rewords_before_a_save,
     runs_a_renumbered_follow_up_alone,
     splits_or_merges_a_named_run,
@@ -130,6 +137,7 @@ class User:
 
     def __init__(self, page: Page, lab: Lab, seed: int, cells: list[str] | None = None) -> None:
         self.page = page
+        self.lab = lab
         self.folder = lab.notebooks
         self.seed = seed
         self.chance = random.Random(seed)
@@ -243,8 +251,29 @@ class User:
     def nbstripout(self, cell: Cell) -> None:
         """Do what a commit and a checkout do: strip the saved file, and load it again."""
         self.save(cell)
-        subprocess.run([sys.executable, "-m", "nbstripout", self.folder / _NAME], check=True)
+        subprocess.run([sys.executable, "-m", "nbstripout", self.folder / self.notebook.name], check=True)
         self._complete("docmanager:reload")
+
+    def clone(self, cell: Cell) -> None:
+        """Commit the notebook, and continue in a clone."""
+        file, target = self._leave(cell)
+        commit_and_clone(file, target)
+        self.notebook = NotebookPage(self.page, self.lab, f"{target.name}/{_NAME}")
+
+    def move_file(self, cell: Cell) -> None:
+        """Move the notebook into another folder, without its book."""
+        file, target = self._leave(cell)
+        target.mkdir()
+        file.rename(target / _NAME)
+        self.notebook = NotebookPage(self.page, self.lab, f"{target.name}/{_NAME}")
+
+    def _leave(self, cell: Cell) -> tuple[Path, Path]:
+        """Save and close the notebook. Return its file, and an unused folder."""
+        self.save(cell)
+        self.notebook.close()
+        (self.folder / shop.BUSY).write_text("")
+        self.has_new_kernel = True
+        return self.folder / self.notebook.name, self.folder / f"copy-{len(self.history)}"
 
     def answer(self, _: Cell) -> None:
         self._await_question()
