@@ -43,7 +43,7 @@ def refund(order: int) -> dict:
 '''
 
 
-def _environment():
+def environment_without_keys():
     """Return the environment of a machine without keys."""
     is_omitted = re.compile(r"^(AGENTBOOK|PYTEST)_|_API_KEY$|_BASE_URL$").search
     return {name: value for name, value in os.environ.items() if not is_omitted(name)}
@@ -56,7 +56,7 @@ def record(folder, cells):
     provider = ModelServer()
     calls = [Answer("", (Call(name, {"order": 42}),)) for name in ("lookup", "refund")]
     provider.say(*calls, Answer("Order 42 is refunded."))
-    environment = _environment() | provider.environment | {"AGENTBOOK_SERVER_GRACE": "2"}
+    environment = environment_without_keys() | provider.environment | {"AGENTBOOK_SERVER_GRACE": "2"}
     client = NotebookClient(notebook, startup_timeout=DEADLINE, shutdown_kernel="immediate")
     try:
         client.execute(cwd=str(folder), env=environment)
@@ -74,9 +74,13 @@ def run_in_ci(source, checkout, *options):
     (checkout / "notebooks").mkdir(parents=True)
     for name in ("billing.ipynb", "billing.jsonl"):
         shutil.copy(source / name, checkout / "notebooks")
+    return run_guides_job(checkout, *options)
+
+
+def run_guides_job(checkout, *options):
     [command] = re.findall(r"- run: (pytest .*)", GUIDE.read_text("utf-8"))
     arguments = [sys.executable, "-m", *shlex.split(command), "--color=no", *options]
-    return subprocess.run(arguments, cwd=checkout, env=_environment(), capture_output=True, text=True)
+    return subprocess.run(arguments, cwd=checkout, env=environment_without_keys(), capture_output=True, text=True)
 
 
 def assert_passes_without_a_key(tmp_path, cells):

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import json
+import uuid
 
 import openai
 import pydantic_ai
@@ -46,14 +47,14 @@ def server(monkeypatch):
 def assert_recorded(new_book, server, tmp_path):
     """Execute `before` without a recording and `work` with one. Then `work` must give the same in an empty book."""
 
-    def check(work, before=None, requests=0):
+    def check(work, before=None, requests=0, live=()):
         author = new_book()
         (before or work)(author)
         server.asked.clear()
         agentbook.record(tmp_path / "answers.jsonl")
         expected = work(author)
         assert len(server.asked) == requests
-        agentbook.record(tmp_path / "answers.jsonl", recorded=True)
+        agentbook.record(tmp_path / "answers.jsonl", recorded=True, live=live)
         assert work(new_book(namespace=f"{author.settings.namespace}ci")) == expected
         assert len(server.asked) == requests
 
@@ -116,6 +117,23 @@ def test_every_row_of_a_finished_batch(assert_recorded, kind):
     assert_recorded(mapping(clerk(kind)))
 
 
+def test_a_row_that_has_failed_after_an_effect(assert_recorded):
+    agent = clerk()
+
+    @workflow()
+    async def review(run, invoice):
+        answer = await run.agent("check", agent, invoice)
+        await run.step("file", str, invoice)
+        if invoice == ROWS[1]:
+            raise agentbook.Failure(answer)
+        return answer
+
+    def work(book):
+        return list(book.map(review, ROWS, name="january", progress=False)["status"])
+
+    assert_recorded(work, live=["file"])
+
+
 def test_the_finished_rows_beside_new_ones(assert_recorded):
     agent = clerk()
     assert_recorded(mapping(agent), before=mapping(agent, ROWS[:3]), requests=2)
@@ -138,6 +156,30 @@ def test_the_sub_agents_of_rows_that_a_later_try_has_copied(assert_recorded, kin
     edited = mapping(boss(agent, max_iterations=7), reread=not is_finished)
     again = mapping(boss(agent), reread=True)
     assert_recorded(edited, before=one_after_another(first, again, edited) if is_finished else first)
+
+
+@pytest.mark.filterwarnings("ignore:Finished rows are reused")
+@pytest.mark.parametrize("kind", ["own", "pydantic-ai"])
+@pytest.mark.parametrize("is_finished", [True, False])
+def test_the_effects_that_a_later_try_has_taken_from_the_first(assert_recorded, tmp_path, kind, is_finished):
+    def pay(input: str) -> str:  # noqa: A002
+        """Pay an invoice."""
+        with ledger.open("a") as file:
+            file.write(f"{input}\n")
+        return f"Receipt {uuid.uuid4()}"
+
+    def payer(instructions):
+        if kind == "pydantic-ai":
+            return pydantic_ai.Agent(MODEL, name="payer", instructions=instructions, tools=[pay])
+        return Agent("payer", model=MODEL, instructions=instructions, tools=[tool(replay="unsafe")(pay)])
+
+    ledger = tmp_path / "ledger.txt"
+    first, edited = mapping(payer("Be brief.")), mapping(payer("Be polite."))
+    if is_finished:
+        assert_recorded(edited, before=one_after_another(first, edited))
+    else:
+        assert_recorded(edited, before=first, requests=2 * len(ROWS))
+    assert len(ledger.read_text("utf-8").splitlines()) == len(ROWS)
 
 
 def test_rows_that_were_kept_after_an_edit(assert_recorded):
