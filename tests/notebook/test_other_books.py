@@ -281,6 +281,39 @@ def test_a_block_prompts_and_asks_again_after_a_denial(clone):
     assert clone.paid == ["event", "block"]
 
 
+def test_a_wrapped_tool_a_sub_agent_and_a_live_case_ask(clone):
+    kernel = clone.kernel
+    clone.run("[send] = agentbook.journaled_tools([bank])")
+    cell = kernel.begin("with agentbook.journaled('letter'):\n    send('letter')", allow_stdin=True)
+    kernel.type(kernel.prompt(), "y")
+    assert not cell.wait().refusal
+    assert ASKED in str(cell.displays)
+
+    clone.run(
+        "from pydantic_evals import Case, Dataset\n"
+        "cases = Dataset(name='cases', cases=[Case(name='one', inputs='pay case')])\n"
+        "@workflow()\nasync def manager(run, _):\n    return await run.agent('clerk', clerk, 'pay below')"
+    )
+    evaluate = "_ = book.evaluate(clerk, cases, name='cases', live=['pay'])"
+    assert ASKED in clone.run(evaluate).card
+    assert ASKED in clone.question("book.start(manager)")
+    assert clone.paid == ["letter"]
+    assert kernel.value("run.allow_effects(asked.subject)") == "2"
+    clone.run("run.wait()")
+    assert "another book" not in clone.run(evaluate).card
+    assert sorted(clone.paid) == ["below", "case", "letter"]
+
+
+def test_a_replayed_recording_does_not_ask(clone):
+    recording = clone.file.with_name("answers.jsonl")
+    clone.run(LIBRARY)
+    work = "[book.start(clerk, 'pay A').wait(), book.start(other, 'send B').wait()]"
+    clone.run(f"agentbook.record({str(recording)!r}); book = crashlab.empty_book(); {work}")
+    clone.run(f"book = %agentbook up\nagentbook.record({str(recording)!r}, recorded=True)")
+    assert clone.kernel.value(work) == "['Done.', 'Done.']"
+    assert clone.paid == ["A", "B"]
+
+
 def test_a_safe_step_asks_only_if_it_sends_its_key_and_a_start_says_that_it_will_wait(clone):
     clone.run(
         "@workflow()\nasync def order(run, _):\n"

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Collection
+from collections.abc import Mapping
 
 from agentbook.base.effect_markers import Effects, Shown
 from agentbook.base.errors import AgentbookError
+from agentbook.base.ids import first_try
 from agentbook.base.notices import echo, first_few
 from agentbook.base.optional_libraries import ipython_display, ipython_shell
 from agentbook.book.runtime.services import Runtime
@@ -31,18 +32,19 @@ class _CellEffects:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._runs: dict[str, tuple[Runtime, dict[str, None]]] = {}
+        self._runs: dict[str, tuple[Runtime, dict[str, bool]]] = {}
         self._with_card: set[str] = set()
         self._markers: list[str] = []
 
-    def note_run(self, core: Runtime, run: str) -> None:
-        """Note a run of a notebook whose kernel knows the file."""
+    def note_run(self, core: Runtime, run: str, *, is_started: bool = False) -> None:
+        """Note a run of a notebook whose kernel knows the file. A run that `is_started` may outlast the cell."""
         with self._lock:
-            self._runs.setdefault(core.id, (core, {}))[1][run] = None
+            _, noted = self._runs.setdefault(core.id, (core, {}))
+            noted[run] = is_started or noted.get(run, False)
         self._register()
 
     def note_card(self, run: str) -> None:
-        self._with_card.add(run)
+        self._with_card.add(first_try(run))
         self._register()
 
     def note_batch(self, core: Runtime, shown: Shown) -> None:
@@ -60,7 +62,7 @@ class _CellEffects:
         """Read the effects of a book's runs. Call it before the book closes."""
         with self._lock:
             _, noted = self._runs.pop(core.id, (core, {}))
-        runs = [run for run in noted if run not in self._with_card]
+        runs = {run: is_started for run, is_started in noted.items() if first_try(run) not in self._with_card}
         if not runs or core.service.closing:
             return
         try:
@@ -84,16 +86,16 @@ class _CellEffects:
             ipython_display({"text/html": "".join(f"<div hidden{marker}></div>" for marker in markers)}, raw=True)
 
 
-async def _effects_of(connection: Connection, runs: Collection[str]) -> tuple[Shown, list[str]]:
+async def _effects_of(connection: Connection, runs: Mapping[str, bool]) -> tuple[Shown, list[str]]:
     """Return the effects of some runs as one work, and those of the runs that continue without their cell."""
     parts: list[Effects | None] = []
     working: list[str] = []
-    for name in runs:
+    for name, is_started in runs.items():
         current = await storage.load(connection, name)
         if current is None or current.snapshot.status == "purged":
             continue
         run = current.snapshot
-        if not (run.shown.ended or run.awaits_message or run.is_block):
+        if is_started and not (run.shown.ended or run.awaits_message):
             working.append(name)
         with storage.unless_unreadable(name):
             histories, _ = await read_histories(connection, run)
