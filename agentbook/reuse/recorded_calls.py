@@ -83,7 +83,7 @@ def _intercept(call: NewCall) -> Use | Halt | None:
 
 
 def _intercept_read(call: NewCall) -> Use | Halt | None:
-    """Leave effects to the dry run, which holds them. A halt would look like a difference to `assert_replays`."""
+    """Leave effects to the dry run, which holds them. To a check, a halt would look like an error of the code."""
     return _intercept(call) if call.read_only else None
 
 

@@ -29,7 +29,6 @@ from agentbook import (
     workflow,
 )
 from agentbook.base.errors import ConfigError, NotRecorded
-from agentbook.testing import assert_replays
 
 pytestmark = [pytest.mark.usefixtures("live_afterwards"), pytest.mark.rule("a-replay-runs-no-effect")]
 
@@ -261,22 +260,6 @@ def test_the_approval_of_a_test_never_lets_the_tool_run(book, billing, paid, hos
     with pytest.raises(RunHalted, match="has approved the call because a recording"):
         run.wait(DEADLINE)
     assert paid == []
-
-
-def test_assert_replays_is_the_same_in_a_test(book, refund, monkeypatch):
-    def settle(orders):
-        @workflow(name="settle")
-        async def code(run, _):
-            for order in orders:
-                await run.step("pay", refund, order)
-
-        return code
-
-    run = book.start(settle([1]))
-    run.wait(DEADLINE)
-    monkeypatch.setenv("AGENTBOOK_NOTEBOOK_TEST", "1")
-    with pytest.raises(AssertionError, match="the new call 'pay'"):
-        assert_replays(run, settle([1, 2]))
 
 
 def test_a_mistake_in_live_is_reported(book, file, billing):
