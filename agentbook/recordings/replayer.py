@@ -26,11 +26,12 @@ from agentbook.book import LoadedRun
 from agentbook.durable.calls.gate import NewCall, NewStep
 from agentbook.durable.calls.reuse_ports import CodePort
 from agentbook.durable.journal.approval_requests import prompt_of
+from agentbook.durable.journal.block_steps import is_bookkeeping
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.fold import Fold
 from agentbook.durable.journal.payloads import filled
 from agentbook.durable.journal.reader import read_journal
-from agentbook.durable.journal.records import Claim, Commit, Pause, Question, Record, StepError, StepValue, Timer
+from agentbook.durable.journal.records import Claim, Commit, Pause, Question, Record, Timer
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.runs.snapshots import RunSnapshot, StepSnapshot, StopRequest
 from agentbook.history.run_history import History
@@ -375,8 +376,7 @@ def _sub_agents(run: LoadedRun, code: Runnable, by_step: dict[str, object]) -> I
 
 async def _first_new_record(book: ScratchBook, run: RunSnapshot) -> Record | None:
     for record in await read_journal(book.connection, run.run, run.step_name, start=FIRST_WRITE):
-        role = record.role if isinstance(record, StepValue | StepError) else None
-        if record.kind not in _BOOKKEEPING and not (role is not None and role.is_bookkeeping):
+        if record.kind not in _BOOKKEEPING and not is_bookkeeping(record):
             return await filled(book.connection, record)
     return None
 
