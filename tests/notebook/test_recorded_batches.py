@@ -121,7 +121,7 @@ def test_each_answer_of_a_finished_conversation_is_recorded_with_the_agent_of_it
         "%%turn clerk --wait\nInvoice 1",
         "%followup --wait Invoice 2",
         'clerk = Agent("clerk", model=MODEL, instructions="Be brief.", tools=[pay])',
-        "%followup --wait Invoice 3",
+        "%followup --wait --keep Invoice 3",  # a check would also report its requests
     ]
     notebook = run_and_then_record(tmp_path / "laptop", server, cells)
     assert_passes_in_a_clone(tmp_path / "laptop", server, notebook)
