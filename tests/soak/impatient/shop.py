@@ -16,12 +16,12 @@ BUSY = "busy.txt"
 
 _SETUP = f"""
 %load_ext agentbook
-%agentbook up --dir store
 import asyncio, os, re, secrets, time
 from pathlib import Path
 from agentbook import Agent, ToolCall, tool
 
-WORLD = Path(os.environ["AGENTBOOK_DIR"]).with_name("notebooks")  # the same for a clone, which has another book
+os.environ["AGENTBOOK_DIR"] = os.path.abspath("store")  # each folder has its own book
+WORLD = Path(os.environ["JUPYTER_CONFIG_DIR"]).with_name("notebooks")
 get_ipython().events.register("pre_run_cell", lambda info: (WORLD / {BUSY!r}).write_text(info.cell_id or ""))
 get_ipython().events.register("post_run_cell", lambda result: (WORLD / {BUSY!r}).write_text(""))
 

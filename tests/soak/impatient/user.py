@@ -111,13 +111,7 @@ def _changes_of_follow_up(user: User, action: str, cell: Cell) -> set[str]:
     return set()
 
 
-def leaves_its_book_without_a_receipt(user: User, action: str, _: Cell) -> bool:
-    """A notebook whose saved outputs show no effect cannot tell another book of any."""
-    return action in ("clone", "move_file") and not user.page.locator(".agentbook-saved", has_text=shop.RECEIPT).count()
-
-
 LIMITS = (
-    leaves_its_book_without_a_receipt,
     splits_or_merges_and_rewords_before_a_save,
     runs_a_renumbered_follow_up_alone,
     splits_or_merges_a_named_run,
@@ -256,24 +250,27 @@ class User:
 
     def clone(self, cell: Cell) -> None:
         """Commit the notebook, and continue in a clone."""
-        file, target = self._leave(cell)
-        commit_and_clone(file, target)
-        self.notebook = NotebookPage(self.page, self.lab, f"{target.name}/{_NAME}")
+        self._leave_book(cell, commit_and_clone)
 
     def move_file(self, cell: Cell) -> None:
         """Move the notebook into another folder, without its book."""
-        file, target = self._leave(cell)
-        target.mkdir()
-        file.rename(target / _NAME)
-        self.notebook = NotebookPage(self.page, self.lab, f"{target.name}/{_NAME}")
+        self._leave_book(cell, lambda file, folder: os.renames(file, folder / _NAME))
 
-    def _leave(self, cell: Cell) -> tuple[Path, Path]:
-        """Save and close the notebook. Return its file, and an unused folder."""
+    def _leave_book(self, cell: Cell, transfer: Callable[[Path, Path], None]) -> None:
+        """Let the cells end, and reopen the saved notebook in a new folder, unless its outputs show no effect.
+
+        Such a notebook cannot tell another book of any (docs/how-to/hand-over.md, What outputs cannot protect).
+        """
+        self._answer_until(self._is_idle, "Hang: a cell stays busy without a question", may_continue=True)
+        if not self.page.locator(".agentbook-saved", has_text=shop.RECEIPT).count():
+            self._note("  no output shows an effect, so the notebook stays")
+            return
         self.save(cell)
         self.notebook.close()
-        (self.folder / shop.BUSY).write_text("")
         self.has_new_kernel = True
-        return self.folder / self.notebook.name, self.folder / f"copy-{len(self.history)}"
+        folder = self.folder / f"copy-{len(self.history)}"
+        transfer(self.folder / self.notebook.name, folder)
+        self.notebook = NotebookPage(self.page, self.lab, f"{folder.name}/{_NAME}")
 
     def answer(self, _: Cell) -> None:
         self._await_question()
