@@ -196,6 +196,7 @@ class Calls:
             "approve": lambda: run.approve("r.agent.0.1"),
             "deny": lambda: run.deny("r.agent.0.1"),
             "keep": lambda: run.keep("r.agent.0.1"),
+            "allow_effects": lambda: run.allow_effects("r.agent.0.1"),
             "inputs": run.inputs,
             "pending": run.pending,
             "withdraw": lambda: run.withdraw("x"),

@@ -7,9 +7,13 @@ import asyncio
 import json
 import re
 import shlex
+import socket
+import tempfile
 import threading
+from collections import Counter
 from collections.abc import Callable
 from itertools import cycle
+from pathlib import Path
 from typing import NamedTuple, get_args
 
 import pytest
@@ -23,9 +27,12 @@ from support.processes import wait_until
 
 import agentbook
 from agentbook import Agent, AgentbookError, Budget, OperationRejected, Run, RunHalted, workflow
+from agentbook.base.effect_markers import Effects, attribute
 from agentbook.book.waiting import prompts
+from agentbook.cell_identity.origin import acting_for
 from agentbook.durable.runs import control, storage
 from agentbook.durable.runs.pending_items import AnswerName, WaitingKind
+from agentbook.durable.runs.snapshots import Origin
 from agentbook.live_views.book_follower import LiveRuns
 from agentbook.live_views.chat_actions import act
 from agentbook.live_views.presenters import RunViews
@@ -52,6 +59,14 @@ def approval(book):
 
 def approval_of_code(book):
     return book.start(coder("code x", "mail a"), "go")
+
+
+def other_book(book):
+    with tempfile.TemporaryDirectory() as folder:
+        notebook = Path(folder, "clone.ipynb")
+        notebook.write_text(attribute([Effects("other:work", 1, "stamp", Counter(mail=1))]))
+        with acting_for(Origin(notebook=str(notebook), host=socket.gethostname())):
+            return book.start(planned_agent("mail a"), "go")
 
 
 def reworded(book, agent=planned_agent):
@@ -271,6 +286,7 @@ SITUATIONS = [
     Situation(
         fork, "approval", {"pretend": 0, "deny": 0, "approve": 1, "edit_arguments": 1, "cancel": 0}, "pretend", RUNNING
     ),
+    Situation(other_book, "approval", {"deny": 0, "allow_effects": 1, **RISKY}, None, ("allow_effects", *RUNNING)),
     Situation(repetition, "approval", RISKY, None, RUNNING),
     Situation(repetition_of_what_happened, "approval", RISKY, None, RUNNING),
     Situation(repetition_of_what_did_not_happen, "approval", ROUTINE, "approve"),
@@ -350,7 +366,7 @@ def by_prompt(run, item, answer):
     assert run.book.core.service.call(prompts.submit_line, run.book.core, item, line)
 
 
-THROUGH_ALL = ((reworded, "keep"), (error_in_doubt, "retry"))
+THROUGH_ALL = ((reworded, "keep"), (other_book, "allow_effects"), (error_in_doubt, "retry"))
 """The answers for which each front end has code of its own."""
 
 
@@ -419,6 +435,7 @@ def other_answers_in_python(run, item):
         "approve_for_run": lambda: run.approve(call, for_run=True),
         "edit_arguments": lambda: run.approve(call, arguments=ARGUMENTS),
         "pretend": lambda: run.approve(call, value=9),
+        "allow_effects": lambda: run.allow_effects(call),
         "keep": lambda: run.keep(call),
         "deny": lambda: run.deny(call),
         "answer": lambda: run.answer(call, 9),

@@ -86,7 +86,7 @@ def test_folder_that_a_shell_would_have_read_differently_is_refused(text, monkey
     assert Settings(dir=text).with_environment().dir == Path(text)
 
 
-@pytest.mark.parametrize("text", ["/home/o'neil/my book", "Project #2/book", "//host/c$/book", "100%/a%C3%A9", "~/b"])
+@pytest.mark.parametrize("text", ["/srv/o'neil/my book", "Project #2/book", "//host/c$/book", "100%/a%C3%A9", "~/b"])
 def test_unusual_folder_is_accepted(text, monkeypatch):
     monkeypatch.setenv("AGENTBOOK_DIR", f" {text}\r")
     assert Settings().with_environment().dir == Path(text).expanduser()
