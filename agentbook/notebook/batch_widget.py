@@ -65,8 +65,9 @@ class BatchWidget(RunTableWidget):
     def _follow_rows(self) -> None:
         """Once the call has returned, show what becomes of the rows that it has left unfinished."""
         if self._batch.tally.is_over and self._following is None and not self._service.closing:
-            self._following = self._service.submit(self._show_later_results())
-            self._following.add_done_callback(report)
+            following = self._service.submit(self._show_later_results())
+            following.add_done_callback(report)
+            self._following = following
 
     async def _show_later_results(self) -> None:
         async for batch in later_results(self._book.core.connection, self._batch):

@@ -174,7 +174,8 @@ class TurnJournal:
         if self.services.earlier_calls is not None and gate.needs_earlier_calls(call):
             earlier = await self.services.earlier_calls()
         removed = _removed_tools(run, earlier, self._offered_tools) if earlier else ()
-        other_book = self.services.other_books and await self.services.other_books.reason_for(call)
+        other_books = self.services.other_books
+        other_book = None if other_books is None else await other_books.reason_for(call)
         return gate.GateState(self.services.interceptors(), earlier, removed, run=run, other_book=other_book)
 
     async def admit(self, call: gate.NewCall, replay: Callable[[], gate.ReplayState] | None = None) -> gate.Admission:
