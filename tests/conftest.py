@@ -235,9 +235,10 @@ def provider(_provider, monkeypatch):
 
 
 @pytest.fixture
-def intercept():
+def intercept(monkeypatch):
     """Return a function that sets the gate's decisions for the calls of one name, in order; the last repeats."""
-    from agentbook.models.model import Answering, set_answering
+    installed = [None]
+    monkeypatch.setattr("agentbook.reuse.earlier_runs.recording_interceptor", lambda **_: installed[-1])
 
     def install(name, *decisions):
         asked = []
@@ -248,11 +249,10 @@ def intercept():
             asked.append(call)
             return decisions[min(len(asked), len(decisions)) - 1]
 
-        set_answering(Answering(interceptor=interceptor))
+        installed.append(interceptor)
         return asked
 
-    yield install
-    set_answering(Answering())
+    return install
 
 
 def pytest_runtest_setup(item):

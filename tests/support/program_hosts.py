@@ -227,6 +227,7 @@ class _Book(Book):
 
         self.core = Core(
             id=process.loops.book,
+            book_id="book",
             name="kernel",
             settings=SETTINGS,
             target=None,
