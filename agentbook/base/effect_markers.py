@@ -6,6 +6,7 @@ It is an attribute of an output's HTML. The output's metadata would not do: `she
 from __future__ import annotations
 
 import re
+import subprocess
 import threading
 from collections import Counter
 from collections.abc import Iterable
@@ -18,6 +19,7 @@ from agentbook.base.notices import first_few
 _ATTRIBUTE = re.compile(rb"data-agentbook-effects='([\w%:=,.~ -]+)'")
 _ITEM = re.compile(r"(\w+:\w+):(\d{1,18}):(\w+):(\w*):((?:[\w%.~-]{0,600}=\d{1,12},?){1,20})", re.ASCII)
 _MOST_NAMED = 3
+_GIT_SECONDS = 10
 
 
 class Effects(NamedTuple):
@@ -114,14 +116,37 @@ def shown_in(notebook: Path) -> Shown:
         return _shown.get(notebook, {})
 
 
+def read_commit(notebook: Path) -> None:
+    """Add to `shown_in` what the notebook shows in git's HEAD.
+
+    If a clone's first Run All fails before a book is open, the next save erases the markers of the file.
+    """
+    file = notebook.with_suffix(".ipynb")
+    if not any((folder / ".git").exists() for folder in file.parents):
+        return
+    command = ["git", "cat-file", "blob", f"HEAD:./{file.name}"]
+    try:
+        done = subprocess.run(  # noqa: S603 - no shell
+            command, cwd=file.parent, stdin=subprocess.DEVNULL, capture_output=True, timeout=_GIT_SECONDS, check=False
+        )
+    except (OSError, subprocess.TimeoutExpired):  # this machine has no git, so it has not cloned the file
+        return
+    with _lock:
+        _shown[file] = newest(_shown.get(file, {}).values(), _marked_in(done.stdout))
+
+
+def _marked_in(notebook: bytes) -> list[Effects]:
+    return from_text(b" ".join(dict.fromkeys(_ATTRIBUTE.findall(notebook))).decode())
+
+
 def _if_changed(file: Path) -> list[Effects]:
     try:
         status = file.stat()
         version = status.st_ino, status.st_size, status.st_mtime_ns
         if _versions.get(file) == version:
             return []
-        markers = dict.fromkeys(_ATTRIBUTE.findall(file.read_bytes()))
+        found = _marked_in(file.read_bytes())
     except OSError:  # it is not saved yet, or the kernel runs on another machine
         return []
     _versions[file] = version
-    return from_text(b" ".join(markers).decode())
+    return found

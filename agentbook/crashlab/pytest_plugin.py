@@ -15,6 +15,7 @@ from agentbook.base.settings import Settings
 from agentbook.book import Book, RunInfo
 from agentbook.book import open as open_book
 from agentbook.book.monitoring.audit import audit
+from agentbook.book.second_book import TEST_BOOKS
 from agentbook.crashlab.notebook_outputs import comparable
 from agentbook.durable.runs.snapshots import BLOCK_TYPE
 from agentbook.jetstream.server import embedded
@@ -98,9 +99,10 @@ class _Notebooks:
         if hasattr(item, "compare_outputs"):
             _compare_only_user_outputs(item)
         yield
-        if item is self._last and self._settings is not None and self._settings.dir.exists():
-            _assert_no_run_is_broken(self._settings)
-            audit(self._settings)
+        if item is self._last and self._settings is not None:
+            for settings in _books_beside(self._settings):
+                _assert_no_run_is_broken(settings)
+                audit(settings)
 
     def pytest_unconfigure(self) -> None:
         self._cleanup.close()
@@ -111,6 +113,7 @@ class _Notebooks:
         for name in ("URL", "URL_FILE", "REPLICAS"):
             environment.delenv(f"AGENTBOOK_{name}", raising=False)
         environment.setenv("AGENTBOOK_DIR", f"{folder}/store")
+        environment.setenv(TEST_BOOKS, folder)
         environment.setenv("AGENTBOOK_SERVER_GRACE", "2")
         environment.setenv(FORCED, "recorded")
         environment.setenv(UNDER_TEST, ALL_LIVE if self._is_live else "1")
@@ -118,8 +121,18 @@ class _Notebooks:
             environment.setenv(name, value)
         environment.delenv("GEMINI_API_KEY", raising=False)
         settings = Settings().with_environment()
-        self._cleanup.callback(embedded.down, settings, force=True)
+        self._cleanup.callback(_stop_servers, settings)
         return settings
+
+
+def _books_beside(settings: Settings) -> list[Settings]:
+    """Return the settings of a notebook's books: the default one, and those in place of the folders that it names."""
+    return [settings.replace(dir=folder) for folder in sorted(settings.dir.parent.iterdir()) if folder.is_dir()]
+
+
+def _stop_servers(settings: Settings) -> None:
+    for each in _books_beside(settings):
+        embedded.down(each, force=True)
 
 
 def _compare_only_user_outputs(item: Any) -> None:

@@ -6,6 +6,7 @@ repeat it until the user has answered.
 
 from __future__ import annotations
 
+import asyncio
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -91,7 +92,8 @@ async def open_notebook(
     connection: Connection, origin: Origin | None, has_copied_cell: Callable[[Origin, Origin], bool]
 ) -> None:
     """Call `read_notebook` for a book that has just been opened, before a save erases the outputs."""
-    if has_file(origin):
+    if origin is not None and has_file(origin):
+        await asyncio.to_thread(effect_markers.read_commit, Path(origin.notebook))
         _books.setdefault(await connection.book_id(), _Known()).has_copied_cell = has_copied_cell
         await read_notebook(connection, origin)
 

@@ -120,7 +120,8 @@ def _uses_state(call: NewCall) -> bool:
 
 
 def _refusal_of_step(call: NewCall) -> EffectNotRecorded:
-    return _refusal(call.kind.title(), call.name, "A recording has results only for the tools of agents and blocks.")
+    why = "A recording has results only for the tools of agents and of `journaled` blocks."
+    return _refusal(call.kind.title(), call.name, why)
 
 
 def _refusal(kind: str, name: str, why: str, changed: str = "") -> EffectNotRecorded:

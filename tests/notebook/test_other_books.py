@@ -8,6 +8,7 @@ import subprocess
 import sys
 
 import pytest
+from support.git import commit
 from support.kernels import Kernel
 
 from agentbook.base.settings import Settings
@@ -214,6 +215,13 @@ def test_the_question_outlasts_a_save_and_a_restart_and_travels_on(clone, checko
     clone.restart()
     assert ASKED in clone.question("book.start(clerk, 'pay A-17')")
     assert clone.paid == []
+
+
+def test_a_clone_asks_although_a_failed_run_all_has_erased_its_outputs(checkout, published):
+    clone = checkout("clone").pull(published)
+    commit(clone.file)
+    clone.file.write_text("{}")
+    assert ASKED in clone.start().question("book.start(clerk, 'pay A-17')")
 
 
 def test_the_author_is_not_asked_for_own_work_and_a_later_trip_asks_again(checkout):

@@ -112,10 +112,24 @@ def test_a_step_fails_the_test_unless_it_is_live(tmp_path):
         assert (tmp_path / f"ci-{name}/notebooks/ledger.txt").read_text("utf-8") == "wire "
 
 
+def test_a_book_that_the_notebook_names_is_replaced_by_an_empty_one(tmp_path):
+    real = tmp_path / "real"
+    up = f"%agentbook up --dir {real}"
+    cells = [nbformat.v4.new_code_cell(cell) for cell in ("%load_ext agentbook", up, up, TOOLS, STEP)]
+    (tmp_path / "author").mkdir()
+    (tmp_path / "author/billing.jsonl").touch()
+    nbformat.write(nbformat.v4.new_notebook(cells=cells), tmp_path / "author/billing.ipynb")
+
+    done = run_in_ci(tmp_path / "author", tmp_path / "ci", "--agentbook-live")
+    assert done.returncode == 0, done.stdout
+    assert not real.exists()
+
+
 def test_a_saved_prompt_or_notice_is_not_compared():
     saved = [
         {"output_type": "display_data", "data": {"text/plain": "", "text/html": " "}},
         {"output_type": "display_data", "data": {"text/plain": "agentbook: run a needs your input: May pay() run?"}},
+        {"output_type": "display_data", "data": {"text/html": "<div hidden data-agentbook-effects='…'></div>"}},
         {"output_type": "stream", "text": "agentbook: Approve pay()? [y, n [REASON]] y\nPaid.\n"},
         {"output_type": "stream", "text": "Run a is the first try of its cell. The newest one is …\n"},
     ]
