@@ -91,7 +91,7 @@ class _WatchedCalls(EarlierRuns):
     """
 
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__(is_dry=True)
         self.new: list[NewCall] = []
         self.bookkeeping: set[str] = set()
 

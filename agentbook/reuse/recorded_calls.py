@@ -11,8 +11,11 @@ from __future__ import annotations
 
 import os
 
-from agentbook.base.errors import ConfigError, JournalError, NotRecorded
+from agentbook.base.errors import ConfigError, JournalError, NotRecorded, OperationRejected
 from agentbook.durable.calls.gate import Halt, Interceptor, NewCall, NewStep, NewToolCall, Use
+from agentbook.durable.runs.snapshots import RunSnapshot
+from agentbook.history.stored_calls import read_histories
+from agentbook.jetstream.client.connection import Connection
 from agentbook.models.model import BlockCall, ToolOrigin, current_answering
 
 UNDER_TEST = "AGENTBOOK_NOTEBOOK_TEST"
@@ -48,6 +51,20 @@ def check_unjournaled(tool: str, *, read_only: bool) -> None:
 def runs_for_real(tool: str) -> bool:
     """Return whether a new call of an effect would start, instead of being answered or halted here."""
     return recording_interceptor() is None or _is_live(tool)
+
+
+async def refuse_replayed_run(connection: Connection, run: RunSnapshot) -> None:
+    """Raise if a start would take a recorded result for an effect that it wants. A cell or a row asks in a new try."""
+    if run.as_try or run.fork or run.started_by or run.status == "purged" or run.what == "handler":
+        return
+    _, calls = await read_histories(connection, run)
+    for call in calls:
+        if call.source_kind == "recording" and call.replay == "unsafe" and runs_for_real(call.name):
+            raise OperationRejected(
+                f"Run {run.run} has replayed a recording, so its call of {call.name} has not run. To do the work for "
+                "real, use another run id.",
+                "run_conflict",
+            )
 
 
 def _is_live(name: str) -> bool:

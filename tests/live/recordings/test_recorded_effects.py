@@ -295,3 +295,16 @@ async def test_pydantic_ai_gets_rich_results_errors_and_output_functions_from_th
     live = await outcome("live")
     agentbook.record(file, recorded=True)
     assert (await outcome("again"), paid) == (live, [0, 0, "mail"])
+
+
+def test_a_real_start_does_not_take_a_replayed_run_for_its_own(book, file, refund, paid):
+    agent = calling(tool(replay="unsafe")(refund))
+    book.start(agent, "Refund.").wait()
+    agentbook.record(file, recorded=True)
+    for _ in range(2):
+        assert book.start(agent, "Refund.", run_id="order-42").wait() == "receipt 1"
+
+    agentbook.record(None)
+    with pytest.raises(agentbook.OperationRejected, match="refund has not run"):
+        book.start(agent, "Refund.", run_id="order-42")
+    assert paid == [42]
