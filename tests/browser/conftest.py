@@ -13,6 +13,7 @@ from playwright.sync_api import expect
 from support.deadlines import BROWSER_DEADLINE_MS
 from support.jupyter_lab import Lab, NotebookPage, chromium
 from support.prerequisites import require_browser
+from support.processes import wait_until
 
 VIEWPORT = {"width": 1300, "height": 950}
 
@@ -110,6 +111,20 @@ def window(lab, shared_window, request):
     assert shared_window.errors == []
 
 
+def _erase_saved_effects(notebook, file):
+    """Save a notebook without its outputs if they show effects, or its copy would ask about these."""
+    files = [file, file.parent / ".ipynb_checkpoints" / f"{file.stem}-checkpoint.ipynb"]
+
+    def is_erased():
+        if not any(each.exists() and b"data-agentbook-effects" in each.read_bytes() for each in files):
+            return True
+        notebook.page.evaluate("jupyterapp.commands.execute('notebook:clear-all-cell-outputs').then(() => {})")
+        notebook.page.evaluate("jupyterapp.commands.execute('docmanager:save').then(() => {})")
+        return False
+
+    wait_until(is_erased)
+
+
 @pytest.fixture
 def open_cells(lab, window, request):
     """Shows these cells in `window`, after the module's `AGENTS`. The kernel is that of the module's previous test."""
@@ -119,6 +134,7 @@ def open_cells(lab, window, request):
         if window.notebook is not None:
             # In one notebook, the new cells would count as versions of the previous test's, and would ask.
             previous = lab.notebooks / window.notebook.name
+            _erase_saved_effects(window.notebook, previous)
             window.notebook.rename(f"test-{secrets.token_hex(4)}.ipynb")
             previous.hardlink_to(lab.notebooks / window.notebook.name)
             window.notebook.replace_cells(sources)
