@@ -184,7 +184,7 @@ def test_only_the_notebooks_answer_lets_other_calls_run_and_it_gives_no_tools_ap
     assert ASKED in clone.question("denied = book.start(clerk, 'pay denied')")
     clone.run("run.deny(asked.subject)")
     assert ASKED in clone.question("book.start(clerk, 'wire three', run_id='wired')")
-    answered = clone.command("allow-effects", "wired", "1.1")
+    answered = clone.command("control", "allow-effects", "wired", "1.1")
     assert "1 waiting call approved. This call still needs its own approval" in answered
     clone.run("two.wait(); denied.wait(); book.start(clerk, 'pay four').wait()")
     assert clone.paid == ["one", "two", "four"]

@@ -372,7 +372,7 @@ def _for_other_book(item: Waiting) -> Iterator[PermittedAnswer]:
     for answer in _for_approval(item):
         if answer.name == "approve":
             code = f"book.get({item.run!r}).allow_effects({item.position or item.subject!r})"
-            command = shell_command("allow-effects", item.run, item.position or item.subject)
+            command = shell_command("control allow-effects", item.run, item.position or item.subject)
             yield PermittedAnswer("allow_effects", ALLOW_EFFECTS, code, command, may_repeat=True)
             yield replace(answer, label="Approve only this call")
         else:
