@@ -115,7 +115,7 @@ def _restart_id(key: str, number: int) -> str:
 
 
 def approval_to_ask(facts: Facts, key: str, step: str) -> str:
-    """Return the id of a step's approval. A retry asks anew if the step has been denied because of another book.
+    """Return the id of a step's approval. A retry asks again if the step has been denied because of another book.
 
     Otherwise a block could never run once its user has learned that the effect is wanted here too.
     """

@@ -253,7 +253,7 @@ class DurableStep(DurableCall[StepOutcome]):
         call = self.call
         answer = call.decision or self._steps.decisions.get((call.name, call.digest))
         if answer is not None and verdict(answer.value) == "denied":
-            self._steps.decisions.pop((call.name, call.digest), None)  # a retry may ask anew (`approval_to_ask`)
+            self._steps.decisions.pop((call.name, call.digest), None)  # a retry may ask again (`approval_to_ask`)
             return gate.Use(error=ToolError("Denied", denial_text(answer)), source="denial")
         if answer is not None and verdict(answer.value) == "supplied":
             return gate.supplied(answer, self._steps.for_gate(call), self._journal.services.copies)
