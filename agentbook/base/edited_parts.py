@@ -22,13 +22,15 @@ Why = Literal[
     "afresh",
     "purged",
     "replaced",
+    "recorded",
 ]
 """The reasons for a try other than an edited part of the agent or a changed read.
 
 ``cells``: a follow-up's cell was inserted, deleted or moved. ``agent``: it has another name. ``options``: those of the
 start. ``requests``: a check has found another request or answer. ``conversation twice``: that request starts with the
 recorded one and its reply. ``reread``, ``run again`` and ``afresh``: the user has asked to repeat all reads, one call
-or all calls. ``purged`` and ``replaced``: the previous try has no result.
+or all calls. ``purged`` and ``replaced``: the previous try has no result. ``recorded``: a recording has answered an
+effect that would now run.
 """
 
 

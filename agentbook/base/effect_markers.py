@@ -5,6 +5,8 @@ It is an attribute of an output's HTML. The output's metadata would not do: `she
 
 from __future__ import annotations
 
+import logging
+import os
 import re
 import subprocess
 import threading
@@ -15,6 +17,8 @@ from typing import NamedTuple
 from urllib.parse import quote, unquote
 
 from agentbook.base.notices import first_few
+
+log = logging.getLogger(__name__)
 
 _ATTRIBUTE = re.compile(rb"data-agentbook-effects='([\w%:=,.~ -]+)'")
 _ITEM = re.compile(r"(\w+:\w+):(\d{1,18}):(\w+):(\w*):((?:[\w%.~-]{0,600}=\d{1,12},?){1,20})", re.ASCII)
@@ -124,12 +128,21 @@ def read_commit(notebook: Path) -> None:
     file = notebook.with_suffix(".ipynb")
     if not any((folder / ".git").exists() for folder in file.parents):
         return
-    command = ["git", "cat-file", "blob", f"HEAD:./{file.name}"]
     try:
-        done = subprocess.run(  # noqa: S603 - no shell
-            command, cwd=file.parent, stdin=subprocess.DEVNULL, capture_output=True, timeout=_GIT_SECONDS, check=False
+        # With --batch, a file that is not committed is no error.
+        done = subprocess.run(
+            ["git", "cat-file", "--batch"],  # noqa: S607 - the user's git
+            input=os.fsencode(f"HEAD:./{file.name}\n"),
+            cwd=file.parent,
+            capture_output=True,
+            timeout=_GIT_SECONDS,
+            check=True,
         )
-    except (OSError, subprocess.TimeoutExpired):  # this machine has no git, so it has not cloned the file
+    except FileNotFoundError:  # without git or the folder, this machine has not cloned the file
+        return
+    except (OSError, subprocess.SubprocessError) as error:
+        cause = os.fsdecode(getattr(error, "stderr", None) or str(error)).strip()
+        log.warning("git cannot read %s, so effects that only its last commit shows do not ask: %s", file.name, cause)
         return
     with _lock:
         _shown[file] = newest(_shown.get(file, {}).values(), _marked_in(done.stdout))

@@ -221,6 +221,11 @@ class _Thread:
 
     async def _decide_approval(self, entry: ui.ResumeEntry) -> None:
         id_ = entry.interrupt_id
+        if entry.status == "resolved" and isinstance(entry.payload, dict) and "allow_effects" in entry.payload:
+            bodies.AllowEffects.model_validate(entry.payload)
+            require(self._caller, "run", "*")  # the answer also approves the calls of other runs
+            await resources.execute(self._book, self.run, operations.allow_effects, id_, by=self._caller.name)
+            return
         if entry.status == "resolved":
             payload = {"approved": entry.payload} if isinstance(entry.payload, bool) else entry.payload
             decided = bodies.ApprovalRequest.model_validate(payload)
@@ -385,6 +390,8 @@ def _interrupt(pending: Pending, call: str | None) -> ui.Interrupt:
     if pending.kind == "question":
         return interrupt(id=pending.subject, reason="input_required", response_schema=pending.schema_)
     schema = bodies.ApprovalRequest.model_json_schema()
+    if any(answer.name == "allow_effects" for answer in pending.answers):
+        schema = {"anyOf": [schema, bodies.AllowEffects.model_json_schema()]}
     return interrupt(id=approval_id(pending.subject), reason="confirmation", response_schema=schema, tool_call_id=call)
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from agentbook.base import effect_markers
 from agentbook.base.effect_markers import Effects, Shown
 from agentbook.base.ids import CELL_RECEIPTS, root_of, text_token
-from agentbook.durable.calls.gate import NewCall, NewStep
+from agentbook.durable.calls.gate import NewCall
 from agentbook.durable.journal.approval_requests import approval_id
 from agentbook.durable.journal.fenced_writer import Writer
 from agentbook.durable.journal.records import ApprovalReason, decode
@@ -139,7 +139,7 @@ async def _is_own(connection: Connection, known: _Known, origin: Origin, effects
     stored = await connection.at(JOURNAL, effects.seq)
     record = stored and decode(stored.data, stored.seq)
     if record is None or stamp_of(record) != effects.stamp:
-        return is_this_book  # a purged run has its own question
+        return False  # a purged run no longer says whether this notebook has a copy of its cell
     run = await storage.load(connection, root_of(record.run))
     return not (run and run.snapshot.origin and known.has_copied_cell(run.snapshot.origin, origin))
 
@@ -170,8 +170,7 @@ class OtherBooks:
         return await self._reason(call.key) if self._is_effect(call) else None
 
     def _is_effect(self, call: NewCall) -> bool:
-        is_users = call.kind == "tool" or (isinstance(call, NewStep) and call.kind == "step" and call.role is None)
-        if not is_users or call.read_only:
+        if not call.is_users or call.read_only:
             return False
         takes_key = call.kind == "tool" and self._code is not None and self._code.takes_key(call.name)
         return is_effect(call.replay, read_only=False, takes_key=takes_key)

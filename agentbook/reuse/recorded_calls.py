@@ -11,11 +11,8 @@ from __future__ import annotations
 
 import os
 
-from agentbook.base.errors import ConfigError, JournalError, NotRecorded, OperationRejected
+from agentbook.base.errors import ConfigError, JournalError, NotRecorded
 from agentbook.durable.calls.gate import Halt, Interceptor, NewCall, NewStep, NewToolCall, Use
-from agentbook.durable.runs.snapshots import RunSnapshot
-from agentbook.history.stored_calls import read_histories
-from agentbook.jetstream.client.connection import Connection
 from agentbook.models.model import BlockCall, ToolOrigin, current_answering
 
 UNDER_TEST = "AGENTBOOK_NOTEBOOK_TEST"
@@ -53,20 +50,6 @@ def runs_for_real(tool: str) -> bool:
     return recording_interceptor() is None or _is_live(tool)
 
 
-async def refuse_replayed_run(connection: Connection, run: RunSnapshot) -> None:
-    """Raise if a start would take a recorded result for an effect that it wants. A cell or a row asks in a new try."""
-    if run.as_try or run.fork or run.started_by or run.status == "purged" or run.what == "handler":
-        return
-    _, calls = await read_histories(connection, run)
-    for call in calls:
-        if call.source_kind == "recording" and call.replay == "unsafe" and runs_for_real(call.name):
-            raise OperationRejected(
-                f"Run {run.run} has replayed a recording, so its call of {call.name} has not run. To do the work for "
-                "real, use another run id.",
-                "run_conflict",
-            )
-
-
 def _is_live(name: str) -> bool:
     mode = current_answering()
     return name in mode.live or (os.environ.get(UNDER_TEST) == ALL_LIVE and name not in mode.tools)
@@ -78,7 +61,7 @@ def _is_answered(tool: str, *, read_only: bool) -> bool:
 
 
 def _intercept(call: NewCall) -> Use | Halt | None:
-    if not _is_users_call(call):
+    if not call.is_users:
         return None
     mode = current_answering()
     has_origin = isinstance(call.origin, ToolOrigin | BlockCall)
@@ -102,13 +85,6 @@ def _intercept(call: NewCall) -> Use | Halt | None:
 def _intercept_read(call: NewCall) -> Use | Halt | None:
     """Leave effects to the dry run, which holds them. To a check, a halt would look like an error of the code."""
     return _intercept(call) if call.read_only else None
-
-
-def _is_users_call(call: NewCall) -> bool:
-    """Return False for a request, a wait, a library's own operation, and a sub-agent, whose calls come here."""
-    if isinstance(call, NewStep):
-        return call.kind == "tool" or (call.kind == "step" and call.role is None)
-    return call.kind == "tool"
 
 
 def _recorded_result(call: NewCall) -> Use | Halt:

@@ -8,9 +8,10 @@ import subprocess
 import sys
 
 import pytest
-from support.git import commit
+from support.git import commit, git
 from support.kernels import Kernel
 
+from agentbook.base.effect_markers import read_commit
 from agentbook.base.settings import Settings
 from agentbook.jetstream.server import embedded
 
@@ -254,17 +255,32 @@ def test_a_copy_of_the_book_knows_the_effects_that_it_has(checkout):
     assert copy.paid == ["old", "new"]
 
 
+def test_a_repository_that_git_cannot_read_is_named(tmp_path, caplog):
+    notebook = tmp_path / "invoices.ipynb"
+    git(tmp_path, "init")
+    read_commit(notebook)
+    assert not caplog.text, "a file that is not committed is no error"
+    (tmp_path / ".git/config").write_text("[")
+    read_commit(notebook)
+    assert "git cannot read invoices.ipynb" in caplog.text
+
+
 def test_in_a_shared_book_only_the_effects_of_a_copied_turn_ask(checkout):
     batch = "_ = book.map(clerk, ['pay B'], name='rows')"
     author = checkout("author")
     author.file.write_text("{}")
     author.start().run(TURN)
+    author.run("turn = book.get(book.last_run)")
     author.run(batch)
     author.save()
     colleague = checkout("colleague").pull(author).start(AGENTBOOK_DIR=str(author.file.parent / "store"))
     assert "1 finished" in colleague.run(batch).card
     assert "already had 1 call of pay in another copy of its file" in colleague.question("book.start(clerk, 'pay C')")
     assert colleague.paid == ["A-17", "B"]
+
+    author.run("turn.cancel(); book.purge(turn.id)")
+    third = checkout("third").pull(author).start(AGENTBOOK_DIR=str(author.file.parent / "store"))
+    assert "already had 1 call of pay" in third.question("book.start(clerk, 'pay D')"), "its run is purged"
 
 
 BLOCK = "async with book.run('order') as run:\n    await run.step('pay-17', bank, 'block')"

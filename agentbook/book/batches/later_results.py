@@ -17,7 +17,7 @@ from agentbook.book.batches.rows import read_row
 from agentbook.durable.runs import storage
 from agentbook.jetstream.client.connection import Connection
 from agentbook.reuse.made_effects import as_work
-from agentbook.views.batch.results import BatchRow, BatchTally, Results
+from agentbook.views.batch.results import BatchRow, Results
 
 _TABLE_IS_OLDER = "Some rows have finished after the call returned. To get their results, run it again."
 _READERS = 32
@@ -82,9 +82,7 @@ async def _changed_rows(connection: Connection, batch: Batch, read_at: dict[int,
 def _with_rows(batch: Batch, changed: dict[int, BatchRow]) -> Batch:
     later = copy.copy(batch)
     later.rows = [changed.get(index, row) for index, row in enumerate(batch.rows)]
-    later.tally = BatchTally()
-    for name in ("notes", "reuse", "doubts", "judged", "is_over"):
-        setattr(later.tally, name, getattr(batch.tally, name))
+    later.tally = batch.tally.uncounted()
     if _TABLE_IS_OLDER not in later.tally.reuse and any(row.status == "completed" for row in changed.values()):
         later.tally.reuse = [*later.tally.reuse, _TABLE_IS_OLDER]
     for row in later.rows:

@@ -38,6 +38,7 @@ from agentbook.durable.runs.pending_items import Waiting
 from agentbook.durable.runs.snapshots import Origin
 from agentbook.durable.runs.timers import now_of
 from agentbook.models.api_keys import redact_environment
+from agentbook.reuse.replayed_runs import lacks_replay_mark, mark_replay, refuse_replayed_run
 
 log = logging.getLogger(__name__)
 
@@ -100,6 +101,9 @@ class BlockRuns:
     ) -> tuple[HeldRun | EndedRun, CodeExecution]:
         """Enter a run at the start of a `book.run` block. The block will retry steps that failed earlier."""
         claim = await self.enter(run, takeover=takeover, origin=origin, agent=agent, initial=initial)
+        await refuse_replayed_run(self._loops.user, claim.snapshot)
+        if isinstance(claim, HeldRun) and lacks_replay_mark(claim.snapshot):
+            claim.snapshot = await mark_replay(self._loops.user, claim.snapshot)
         self.refused.pop(run, None)
         block = claim.runtime.new_try(code)
         if isinstance(claim, HeldRun):

@@ -155,6 +155,13 @@ class BatchTally:
         self.fatal_row: BatchRow | None = None
         self._error_types = Counter[str | None]()  # of the new rows; None for those that have not failed
 
+    def uncounted(self) -> BatchTally:
+        """Return a tally that says the same about the call, but has counted no row."""
+        tally = BatchTally()
+        tally.notes, tally.reuse, tally.doubts = self.notes, self.reuse, self.doubts
+        tally.judged, tally.is_over = self.judged, self.is_over
+        return tally
+
     @property
     def is_failing(self) -> bool:
         """True after a `fatal_row`, or if enough new rows have a result, and all have failed with one type of error."""

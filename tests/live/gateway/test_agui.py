@@ -3,8 +3,10 @@
 import asyncio
 import json
 import re
+import socket
 import subprocess
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,10 +17,14 @@ from ag_ui import core as ui
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from support.deadlines import DEADLINE
 from support.gateways import serve_command
+from support.planned_agents import planned_agent
 from support.prerequisites import require_node
 from support.shop_agents import AGENTS, refunded
 
 from agentbook import Agent, OutcomeUnknown, ScriptedModel, ToolCall, tool, workflow
+from agentbook.base.effect_markers import Effects, attribute
+from agentbook.cell_identity.origin import acting_for
+from agentbook.durable.runs.snapshots import Origin
 from agentbook.gateway import agui, tokens
 from agentbook.jetstream.client.streams import INPUTS
 from agentbook.views.events import StreamEvent
@@ -140,6 +146,20 @@ def test_a_thread_is_one_run_with_its_calls_approvals_and_follow_ups(gateway, ch
     assert chat(agent, agent, tab="another").shown == seen.shown
     assert refunded == [42]
     assert [each.by for each in gateway.book.get(agent).inputs()] == [f"ada-{agent}"] * 2
+
+
+def test_the_question_about_another_book_has_its_own_payload(gateway, chat, tmp_path):
+    notebook = tmp_path / "clone.ipynb"
+    notebook.write_text(attribute([Effects("other:work", 1, "stamp", Counter(mail=1))]))
+    agent = planned_agent("mail a", "mail b")
+    with acting_for(Origin(notebook=str(notebook), host=socket.gethostname())):
+        run = gateway.book.start(agent, "go", run_id="clone")
+    asked = chat(agent.name, "clone")
+    assert "allow_effects" in json.dumps(asked.interrupts[0]["responseSchema"])
+    answer = resolved(asked, {"allow_effects": True})
+    assert "403" in chat(agent.name, "clone", token=gateway.issue("bob", "talk", run="clone"), resume=answer).error
+    assert not chat(agent.name, "clone", tab="staff", resume=answer).interrupts
+    assert [call.status for call in run.calls() if call.name == "mail"] == ["completed"] * 2
 
 
 def test_a_question_is_an_interrupt_and_a_workflows_output_a_message(chat):

@@ -297,14 +297,74 @@ async def test_pydantic_ai_gets_rich_results_errors_and_output_functions_from_th
     assert (await outcome("again"), paid) == (live, [0, 0, "mail"])
 
 
-def test_a_real_start_does_not_take_a_replayed_run_for_its_own(book, file, refund, paid):
-    agent = calling(tool(replay="unsafe")(refund))
-    book.start(agent, "Refund.").wait()
-    agentbook.record(file, recorded=True)
-    for _ in range(2):
-        assert book.start(agent, "Refund.", run_id="order-42").wait() == "receipt 1"
+@pytest.fixture
+def replayed(file):
+    """Return a function that records some work under one name, and replays it twice under another."""
 
-    agentbook.record(None)
+    async def replay(work):
+        await work("recorded")
+        agentbook.record(file, recorded=True)
+        for _ in range(2):
+            await work("order-42")
+        agentbook.record(None)
+
+    return replay
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("route", ["run id", "row of a workflow", "agent in a block", "Durable"])
+async def test_real_work_does_not_take_a_replayed_run_for_its_own(book, replayed, refund, paid, route):
+    agent = calling(tool(replay="unsafe")(refund))
+
+    @workflow()
+    async def billing(run, message):
+        return await run.agent("billing", agent, message)
+
+    async def work(name):
+        if route == "run id":
+            await book.start(agent, "Refund.", run_id=name)
+        elif route == "row of a workflow":
+            book.map(billing, ["Refund."], name=name, progress=False)
+        elif route == "agent in a block":
+            async with book.run(name) as run:
+                await run.agent("billing", agent, "Refund.")
+        else:
+            await pydantic_ai.Agent("test", name="b", tools=[refund]).run("Go.", capabilities=[agentbook.Durable(name)])
+
+    await replayed(work)
     with pytest.raises(agentbook.OperationRejected, match="refund has not run"):
-        book.start(agent, "Refund.", run_id="order-42")
-    assert paid == [42]
+        await work("order-42")
+    await work("recorded")
+    assert len(paid) == 1
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("route", ["cell", "row"])
+async def test_a_replayed_effect_asks_in_a_new_try_once_the_recording_is_gone(book, replayed, refund, paid, route):
+    agent = calling(tool(replay="unsafe")(refund))
+
+    async def work(name):
+        if route == "row":
+            return book.get(book.map(agent, ["Refund."], name=name, progress=False).run[0])
+        run = book.start(agent, "Refund.", cell=name)
+        run.pending(DEADLINE)
+        return run
+
+    await replayed(work)
+    run = await work("order-42")
+    [asked] = run.pending(DEADLINE)
+    assert ("replayed its result" in asked.text, paid) == (True, [42])
+    run.approve(asked.subject)
+    assert run.wait() == "receipt 2"
+    assert ((await work("order-42")).id, paid) == (run.id, [42, 42])
+
+
+@pytest.mark.anyio
+async def test_a_replayed_read_does_not_make_a_run_unreal(book, file, refund):
+    agent = calling(tool(read_only=True)(refund))
+    agentbook.record(file, tools=["refund"])
+    await book.start(agent, "Look.")
+    agentbook.record(file, recorded=True, tools=["refund"])
+    await book.start(agent, "Look.", run_id="look")
+    agentbook.record(None)
+    assert await book.start(agent, "Look.", run_id="look") == "receipt 1"
