@@ -83,6 +83,7 @@ def test_run_all_shows_what_is_saved(folder, name):
     check_outputs(folder, name)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", NAMES if EXHAUSTIVE else NAMES[:1])
 def test_a_second_run_all_in_the_same_kernel_shows_the_same(folder, name):
     check_outputs(folder, name, twice=True)

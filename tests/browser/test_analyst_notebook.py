@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from playwright.sync_api import expect
 from support.jupyter_lab import choose
 
@@ -21,6 +22,7 @@ def edit(page, old, new):
     page.run_cell(TURN)
 
 
+@pytest.mark.nightly
 def test_the_analyst_is_edited_twice_restarted_and_shared(lab, window, browser, shoot):
     page = window.open("01_data_analyst.ipynb")
     card = page.chat(TURN)

@@ -228,6 +228,7 @@ def enter(page, host):
     page.evaluate(_ENTER, host._asdict())
 
 
+@pytest.mark.sampled
 @pytest.mark.rule("readable-colors")
 @pytest.mark.parametrize("name", HOSTS)
 def test_all_text_is_readable_and_every_view_has_the_theme_of_its_page(page, shoot, name):

@@ -363,6 +363,7 @@ def test_the_file_of_200_calls_has_under_1_mb_and_every_record(book, tmp_path, o
     expect(slider).to_have_attribute("max", str(run.timeline.history.totals.records + 1))
 
 
+@pytest.mark.nightly
 def test_a_long_run_keeps_all_its_calls_and_the_stops_around_a_takeover(book, tmp_path, open_file):
     @workflow()
     async def long(run, _):

@@ -71,6 +71,7 @@ def test_from_the_lab_to_a_visible_replay_takes_one_cell_and_three_clicks(lab, b
         page.evaluate("jupyterapp.shell.currentWidget.sessionContext.shutdown()")
 
 
+@pytest.mark.nightly
 def test_after_run_all_each_experiment_is_live_and_has_its_own_bank(window, shoot):
     page = window.open(NAME)
     expect(page.saved_chat("%%turn clerk")).to_be_visible()
@@ -199,6 +200,7 @@ def test_the_readmes_agent_is_edited_run_again_steered_crashed_and_graphed(lab, 
     assert sent() == (15, three_runs[1])
 
 
+@pytest.mark.nightly
 def test_binders_workspace_opens_the_same_notebook(lab, browser):
     # Binder serves the repository's root.
     (lab.notebooks / "notebooks").mkdir()

@@ -148,6 +148,7 @@ def test_a_card_whose_script_loads_after_a_restart_says_so_and_can_be_cleared(la
     assert page.page.evaluate("jupyterapp.shell.currentWidget.model.cells.get(1).outputs.length") == 0
 
 
+@pytest.mark.nightly
 def test_without_its_script_a_card_shows_the_work_and_says_why(lab, browser, shoot):
     lab.write("no-script.ipynb", [AGENTS, HELD, "%%turn billing --wait\nRefund."])
     with browser.new_context() as context:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 
+import pytest
 from playwright.sync_api import expect
 from support.processes import wait_until
 
@@ -38,6 +39,7 @@ billing = Agent("billing", model=ScriptedModel(script), tools=[refund, notify])
 TURN = "refund order 42"
 
 
+@pytest.mark.nightly
 def test_a_cut_run_is_for_its_own_cell_not_an_older_one_nor_another_notebook(lab, window, open_notebook, shoot):
     calls, seen = lab.notebooks / "calls", []
     calls.touch()

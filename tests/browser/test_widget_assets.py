@@ -93,6 +93,7 @@ def test_a_notebook_of_ten_cards_holds_their_script_once(notebook):
         assert cell.outputs[-1].data["text/html"].count("--ab-bg:#") == 1, "each static copy has one style sheet"
 
 
+@pytest.mark.nightly
 def test_saved_widget_state_leaves_the_static_copies_visible(notebook, lab, open_notebook):
     nbformat.write(notebook, lab.notebooks / "ten.ipynb")
     subprocess.run(
@@ -107,6 +108,7 @@ def test_saved_widget_state_leaves_the_static_copies_visible(notebook, lab, open
     assert page.saved_chat("Request 1").is_visible()
 
 
+@pytest.mark.nightly
 def test_cards_are_live_without_the_first_one_and_after_a_reload_and_close_all(lab, open_notebook, shoot):
     lab.write("shared.ipynb", [AGENTS, *CARDS[:3], CLOSE_ALL, CARDS[3]])
     page = open_notebook("shared.ipynb")

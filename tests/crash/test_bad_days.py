@@ -28,6 +28,7 @@ def played(request, tmp_path_factory):
         yield {day: pool.submit(play, day, tmp_path_factory.mktemp("day")) for day in possible}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("day", DAYS, ids=str)
 def test_after_an_outage_longer_than_the_deadlines_every_run_ends_pays_once_and_asks_nobody(played, day):
     if day not in played:

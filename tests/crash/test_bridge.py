@@ -234,6 +234,7 @@ def test_a_task_outlives_its_gateway_and_nothing_is_repeated_or_left_in_doubt(pl
         order.ends_as_without_a_fault()
 
 
+@pytest.mark.nightly
 @cell
 @cells(["before_claim", "after_claim"], suite=["after_claim-first"])
 def test_a_gateway_that_wakes_places_no_input_for_a_request_that_was_given_up(place, failpoint, turn):

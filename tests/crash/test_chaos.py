@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import random
 
+import pytest
 from soak.faults.chaos.blows import BLOWS, ORDERLY, blows
 from soak.faults.chaos.storm import storm
 from soak.faults.chaos.weather import Weather
@@ -26,6 +27,7 @@ def test_a_fleet_that_is_struck_at_random_ends_every_run_as_if_nothing_had_happe
     assert report.takeovers > 0, "no blow fell inside a turn"
 
 
+@pytest.mark.nightly
 def test_deploys_and_outages_of_the_provider_end_no_conversation_and_leave_no_outcome_unknown(tmp_path):
     # With this seed, the runs are of every kind, and the first blows are an outage and a deploy.
     report = storm(Weather(seed=4596, runs=16, seconds=DEADLINE, blows=ORDERLY), tmp_path)

@@ -96,6 +96,7 @@ def test_an_interrupted_call_asks_in_a_new_attempt_too(killed):
     assert run.check()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("decision", ["deny", "stop", "cancel"])
 def test_an_interrupted_call_that_is_not_approved_does_not_run_again(killed, decision):
     run, counter, work = killed

@@ -15,6 +15,7 @@ WORDS = ("one", "two", "three", "four", "five", "six")
 PHOTO = "x" * 300_000  # more than a record holds
 
 
+@pytest.mark.sampled
 @pytest.mark.filterwarnings("ignore:No model request", "ignore:Tool pay was called before any model request")
 @pytest.mark.parametrize("failpoint", ["after_result", "after_commit"])
 @pytest.mark.parametrize("name", ["with_pydantic_ai", "with_function"])

@@ -9,6 +9,7 @@ from agentbook import crashlab
 from agentbook.crashlab import Fault
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("agent", "failpoint", "is_released", "pending"),
     [

@@ -62,6 +62,7 @@ def test_a_fresh_book_gives_the_answers_that_are_expected_after_edits(open_noteb
     assert second == f"Dear B (Hi B (paid 1, 13), 13, paid 13) after {first}"
 
 
+@pytest.mark.nightly
 def test_changed_data_an_outage_and_an_update_keep_the_invariants(open_notebook):
     user = open_notebook(PAYS_IF_ODD)
     user.change_data(database=1)  # the amounts become odd, so the payments must ask

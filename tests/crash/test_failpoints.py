@@ -42,6 +42,7 @@ def side_by_side(request, agentbook_server, tmp_path_factory):
         yield running
 
 
+@pytest.mark.sampled
 @pytest.mark.rule("at-most-once")
 @cell
 @pytest.mark.parametrize("kind", ["crash", "stall"])

@@ -46,6 +46,7 @@ async def queued(connection, kind):
     return [delivery.data for delivery in deliveries]
 
 
+@pytest.mark.nightly
 def test_several_books_replace_every_kind_of_leaderless_consumer_and_lose_no_task(cluster, caplog):
     paid = []
     notified = set()

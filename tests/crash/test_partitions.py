@@ -45,6 +45,7 @@ async def follow_until(connection, run, text):
                 return
 
 
+@pytest.mark.sampled
 @pytest.mark.rule("clients-leave-a-cut-off-server")
 @pytest.mark.parametrize(
     ("role", "routes"),
@@ -92,6 +93,7 @@ def test_workers_waiters_and_views_leave_a_server_that_is_cut_off(cluster, role,
         assert paid == [run.id]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("peers", ["cut off", "frozen"])
 def test_without_a_majority_a_book_tries_the_servers_slowly_and_stays_unhealthy(cluster, peers):
     with agentbook.open(cluster.url(), settings=SETTINGS) as book:

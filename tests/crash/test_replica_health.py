@@ -57,6 +57,7 @@ def command(cluster, *arguments):
     return run_agentbook(*arguments, env=os.environ | {"AGENTBOOK_URL": cluster.url(), "COLUMNS": "300"})
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("failure", ["killed", "frozen"])
 def test_every_report_names_a_lost_server_until_it_is_back(cluster, book, failure):
     if failure == "frozen" and sys.platform == "win32":

@@ -41,6 +41,7 @@ AT = {
 PLACES = [(name, *place) for name in WHAT for place in AT]
 
 
+@pytest.mark.sampled
 @pytest.mark.rule("sagas-survive-crashes")
 @pytest.mark.parametrize(("name", "failpoint", "nth"), PLACES, ids=lambda part: str(part))
 def test_killed_in_a_rollback_each_effect_is_there_once_and_each_undo_until_it_is_stored(

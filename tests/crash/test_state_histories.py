@@ -286,6 +286,7 @@ def test_a_short_plan_has_its_states_after_a_fault_at_every_call(new_trial):
     play(new_trial(8, "agent", OWN_TOOLS, 2))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", SEEDS)
 def test_generated_plans_have_their_states_after_a_fault_at_every_call(new_trial, seed):
     play(new_trial(seed, *CASTS[seed % len(CASTS)]))

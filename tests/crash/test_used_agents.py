@@ -21,6 +21,7 @@ from agentbook.crashlab.pickling import pickled
 MISSING = object()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", used_agents.AGENTS)
 def test_an_agent_that_has_answered_answers_in_a_child_process(provider, tmp_path, name):
     provider.say(Answer("Oslo."))

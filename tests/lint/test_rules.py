@@ -8,6 +8,7 @@ PAGE = "docs/concepts/guarantees.md"
 RULE = re.compile(r"<!-- rule: (\S+) -->")
 EXECUTED = re.compile("#> |```ipython")
 MARKER = re.compile(r"pytest\.mark\.rule\(([^)]*)\)")
+NIGHTLY_MARKS = re.compile(r"(?m)(^@.*\n)*^@pytest\.mark\.nightly\n(^@.*\n)*")
 
 
 def guarantees():
@@ -35,8 +36,8 @@ def test_every_guarantee_has_an_example_and_links_to_one_that_is_executed():
     assert [guarantee for guarantee in guarantees() if not EXECUTED.search(linked_section(guarantee))] == []
 
 
-def test_every_rule_that_a_page_names_has_a_test():
+def test_every_rule_that_a_page_names_has_a_test_that_is_not_nightly():
     pages = "\n".join(text for name, text in texts().items() if name.startswith("docs/"))
     tests = "\n".join(text for name, text in texts().items() if "/test_" in name and "/soak/" not in name)
-    tested = re.findall(r'"([^"]+)"', " ".join(MARKER.findall(tests)))
+    tested = re.findall(r'"([^"]+)"', " ".join(MARKER.findall(NIGHTLY_MARKS.sub("", tests))))
     assert set(RULE.findall(pages)) - set(tested) == set()

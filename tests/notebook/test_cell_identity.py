@@ -150,6 +150,7 @@ def shift(page):
     page.strip()
 
 
+@pytest.mark.sampled
 @pytest.mark.rule("a-cell-finds-its-run-by-its-text")
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("stores_ids", [False, True])
@@ -263,6 +264,7 @@ def retype(page):
     page.add(turn("Please, refund 1"), at=0)
 
 
+@pytest.mark.sampled
 @pytest.mark.rule("a-cell-in-doubt-asks")
 @pytest.mark.parametrize(
     ("change", "agent"),

@@ -105,6 +105,7 @@ def prompt_in(cell):
     return prompt
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "code",
     [

@@ -291,7 +291,7 @@ def test_a_block_prompts_and_asks_again_after_a_denial(clone):
     cell = kernel.begin(BLOCK, allow_stdin=True)
     prompt = kernel.prompt()
     assert "here (run its effects here too" in prompt["content"]["prompt"]
-    assert ASKED in str(cell.displays)
+    kernel.until(lambda: ASKED in str(cell.displays))  # outputs come on another socket than the prompt
     kernel.type(prompt, "n")
     assert "Denied" in cell.wait().refusal
 

@@ -34,6 +34,7 @@ clerk = FunctionAgent(support)
 BLOCK = 'with journaled("order-42"):\n    answer = support("Refund order 42.")\nprint(answer)'
 
 
+@pytest.mark.nightly
 def test_a_notebook_with_the_openai_client_passes_until_its_output_changes(tmp_path):
     turn = "%%turn clerk --wait\nRefund order 42, please."
     crash = ["%crash after_result", "%%turn clerk --wait\nRefund order 42 at once.", "%resume --wait"]

@@ -142,6 +142,7 @@ def reviewer(kernel):
         yield book
 
 
+@pytest.mark.sampled
 @pytest.mark.rule("a-cell-follows-your-edits")
 @pytest.mark.rule("a-run-id-names-one-piece-of-work")
 @pytest.mark.parametrize(("route", "kind"), ROUTES)

@@ -206,6 +206,7 @@ EXEMPT = {
     "LaboratoryWidget": "adds a form with the notebook's agents to `ExperimentWidget`",
     "Quiz": "the tutorial's questions",
     "WidgetAssets": "our script and style, without a view",
+    "_CellEffects": "an empty element with a marker, in which the names of tools are percent-encoded",
     "_LoadingCard": "our own words, and the provider's name from the notebook's code",
     "_finish_card": "shows a `Chat`",
     "_format": "turns what a call displays into a value",

@@ -10,6 +10,7 @@ import venv
 from importlib.metadata import Distribution, distribution
 from pathlib import Path
 
+import pytest
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 from support.distributions import ROOT, build
@@ -55,6 +56,7 @@ def link(installed: Distribution, site: Path) -> None:
             target.symlink_to(os.path.normpath(installed.locate_file(kept)))
 
 
+@pytest.mark.nightly
 def test_the_first_notebook_runs_in_an_environment_made_only_from_binders_files(tmp_path):
     folder = tmp_path / "venv"
     venv.create(folder, symlinks=True, with_pip=False)

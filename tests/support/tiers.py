@@ -17,7 +17,7 @@ FAST = (
     "notebooks/test_examples.py::test_run_all_shows_what_is_saved",
     *(f"tests/{guard.test}" for guard in GUARDS),
 )
-"""The folders, files and tests of `make test`. `make test-slow` runs all others."""
+"""The folders, files and tests of `make test`. `make test-slow` runs all others, except the `nightly` ones."""
 
 EXHAUSTIVE = bool(os.environ.get("AGENTBOOK_EXHAUSTIVE"))
 """True in `make soak NAME=exhaustive`, which runs the same tests with more examples, seeds and crash points."""
@@ -53,6 +53,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if tier is None:
         return
     left_out = {item for item in items if _is_fast(item.nodeid) != (tier == "fast")}
+    left_out |= {item for item in items if item.get_closest_marker("nightly")}
     left_out |= _outside_the_sample(items)
     config.hook.pytest_deselected(items=list(left_out))
     items[:] = [item for item in items if item not in left_out]
@@ -66,6 +67,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
     if tier == "fast":
         terminalreporter.line("Most tests in tests/live, notebook, browser, crash and packaging: `make test-slow`.")
         terminalreporter.line("To run all tests of a folder or file, name it: `make test ARGS=tests/live/book`.")
+    else:
+        terminalreporter.line("The tests that are marked `nightly`: `make soak NAME=exhaustive ARGS='-m nightly'`.")
     terminalreporter.line(f"Two thirds of each sampled matrix. This run had SAMPLE_SEED={_sample_seed()}.")
 
 

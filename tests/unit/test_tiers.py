@@ -1,4 +1,4 @@
-"""The two tiers together run every test once, and the samples together run every case."""
+"""The two tiers together run every test once, except the nightly ones, and the samples together run every case."""
 
 import os
 
@@ -20,7 +20,7 @@ def test_matrix(case): ...
 def passed(pytester, monkeypatch):
     """Return a function that runs pytest in a small project, and returns the names of the tests that passed."""
     monkeypatch.setattr(tiers, "FAST", ("unit", "live/test_mixed.py::test_guard"))
-    pytester.makeini("[pytest]\nmarkers = sampled")
+    pytester.makeini("[pytest]\nmarkers = sampled\n  nightly")
 
     def run(*arguments):
         options = ["--disable-plugin-autoload", "--import-mode=importlib"]
@@ -37,6 +37,12 @@ def test_each_test_is_in_one_tier_and_a_named_path_runs_completely(pytester, pas
     assert passed("--tier=fast") == ["test_guard", "test_pure"]
     assert passed("--tier=slow") == ["test_guard_too"]
     assert passed("--tier=fast", "live") == ["test_guard", "test_guard_too"]
+
+
+def test_a_nightly_test_runs_only_without_a_tier_or_if_it_is_named(pytester, passed):
+    pytester.makepyfile(test_long="import pytest\n@pytest.mark.nightly\ndef test_long(): ...")
+    assert passed("--tier=slow") == []
+    assert passed() == passed("--tier=slow", "test_long.py") == ["test_long"]
 
 
 @pytest.mark.parametrize(("tier", "file"), [("fast", "live/test_other"), ("slow", "unit/test_other")])

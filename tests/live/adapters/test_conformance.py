@@ -173,6 +173,7 @@ def side_by_side(request, agentbook_server, tmp_path_factory):
         yield running
 
 
+@pytest.mark.sampled
 @pytest.mark.rule("existing-agents-are-durable")
 @cell
 @pytest.mark.parametrize(
@@ -351,6 +352,7 @@ def deploy(new_book, book, agent):
     return successor.get("r")
 
 
+@pytest.mark.sampled
 @pytest.mark.rule("a-deploy-drops-no-approved-call")
 @pytest.mark.parametrize("then", ["roll back", "give up"])
 @pytest.mark.parametrize("is_delegated", [False, True])

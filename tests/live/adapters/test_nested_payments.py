@@ -75,6 +75,7 @@ class Checkout(Shop):
         await run.step("invoice", self.invoice)
 
 
+@pytest.mark.sampled
 @pytest.mark.rule("errors-are-ordinary-exceptions")
 @pytest.mark.parametrize("way", OTHER_RUNS)
 @pytest.mark.parametrize(("fails", "paid"), [("before", ["invoice"]), ("after", [5, "invoice"])])

@@ -121,6 +121,7 @@ def ask_with_own_client(name, *, stream):
             list(client.chat.completions.create(model=model, messages=HELLO, **options))
 
 
+@pytest.mark.sampled
 @pytest.mark.rule("one-price")
 @pytest.mark.filterwarnings("ignore:.* is deprecated")  # old models have stable prices
 @pytest.mark.parametrize("stream", [True, False])

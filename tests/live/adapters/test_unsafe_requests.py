@@ -83,6 +83,7 @@ async def drain(ctx, events):
         pass
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("fault", ["500", "409", "no reply"])
 @pytest.mark.parametrize("repeater", REPEATERS)
 def test_a_request_that_may_have_run_its_tools_is_not_sent_again(book, provider, monkeypatch, repeater, fault):
@@ -94,6 +95,7 @@ def test_a_request_that_may_have_run_its_tools_is_not_sent_again(book, provider,
     assert len(provider.asked) == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("status", [429, 503])
 @pytest.mark.parametrize("repeater", REPEATERS)
 def test_a_request_that_was_turned_away_keeps_its_retries(book, provider, repeater, status):

@@ -316,6 +316,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("shop", ["load_source('shop.py')", "load_source('shop.ipynb')", "vars(__import__('shop'))"])
 def test_the_classes_of_a_script_are_those_of_its_code_in_any_other_process(book, tmp_path, monkeypatch, shop):
     def python(*arguments):

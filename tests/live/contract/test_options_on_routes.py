@@ -516,6 +516,7 @@ APPLIES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.rule("an-option-applies-or-is-refused")
 @pytest.mark.parametrize("option", sorted(OPTIONS))
 @pytest.mark.parametrize("route", APPLIES, ids=lambda route: route.__name__)
@@ -536,6 +537,7 @@ def test_an_option_applies_or_is_refused(shop, intercept, route, option):
     assert bank.payments == 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("route", "asker"),
     [
@@ -703,6 +705,7 @@ EDITED = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.rule("a-cell-follows-your-edits")
 @pytest.mark.filterwarnings("ignore::agentbook.AgentbookWarning")
 @pytest.mark.parametrize("route", EDITED)

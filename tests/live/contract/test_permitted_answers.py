@@ -396,6 +396,7 @@ def is_settled(run, answered):
     return is_blocked or bool(info.ended) or info.status_text in ("your turn", "stopped")
 
 
+@pytest.mark.sampled
 @pytest.mark.rule("no-default-repeats")
 @pytest.mark.parametrize(("situation", "name", "front_end"), list(cases()))
 def test_each_permitted_answer_settles_its_item_and_has_only_the_expected_effects(book, situation, name, front_end):

@@ -26,6 +26,7 @@ def run_process(variables):
     return ending.read_text()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("name", "host"), CASES)
 def test_a_probe_has_the_effects_that_the_guarantees_call_for(settings, tmp_path, monkeypatch, name, host):
     probe = PROBES[name]

@@ -77,6 +77,7 @@ REACHED = [each for each in TURN_FAILPOINTS if each != "after_spill"]  # none of
 
 
 # tests/crash/test_matrix.py has every failpoint. These differ in what the demo reports.
+@pytest.mark.sampled
 @pytest.mark.parametrize("failpoint", REACHED if EXHAUSTIVE else ["before_claim", "after_intent", "after_commit"])
 def test_guarantees_hold_wherever_the_process_is_killed(tmp_path, failpoint):
     code, said = demo(tmp_path, "--crash", failpoint)

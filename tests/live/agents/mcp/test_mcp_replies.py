@@ -109,6 +109,7 @@ def call_from_pydantic_ai(book, toolset, arguments):
     return outcome(book.start(pydantic_ai.Agent(FunctionModel(model), toolsets=[toolset]), "Go."))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("fault", OVER_HTTP)
 @pytest.mark.parametrize("toolset", TOOLSETS)
 def test_an_unreadable_reply_to_pydantic_ais_toolset_leaves_the_outcome_unknown(book, url, toolset, fault):

@@ -118,6 +118,7 @@ def function_agent(provider, retry):
     return FunctionAgent(clerk, retry=retry)
 
 
+@pytest.mark.sampled
 @pytest.mark.rule("an-outage-ends-no-conversation")
 @pytest.mark.parametrize("kind", [own_agent, pydantic_ai_agent, function_agent])
 @pytest.mark.parametrize(

@@ -305,6 +305,7 @@ def _settle(book, run):
             return stops
 
 
+@pytest.mark.sampled
 @pytest.mark.rule("a-fork-has-no-unapproved-effect")
 @pytest.mark.parametrize("of_nothing", [False, True] if EXHAUSTIVE else [False])
 @pytest.mark.parametrize("name", PROGRAMS)

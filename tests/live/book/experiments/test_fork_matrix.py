@@ -104,6 +104,7 @@ def _changes(calls):
             yield call, {"value": ToolCall("refund", {"order": 7, "cents": 1})}
 
 
+@pytest.mark.sampled
 @pytest.mark.filterwarnings("ignore:Fork .* (at its point|ended without|made no new)")
 @pytest.mark.parametrize("name", [*STARTED, *BLOCKS])
 async def test_a_fork_has_only_the_effects_that_the_user_allows(name, book, ledger, tmp_path):

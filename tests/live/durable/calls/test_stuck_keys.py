@@ -136,6 +136,7 @@ def random_step(operator, rng):
 SEEDS = [int(os.environ["SEED"])] if "SEED" in os.environ else range(tiers.times(20))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", SEEDS)
 def test_the_printed_commands_settle_every_key_and_nothing_is_paid_twice(operator, seed):
     rng = random.Random(seed)
