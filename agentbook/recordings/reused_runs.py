@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from functools import partial
 
 from agentbook.agents.authoring import Handler, Runnable
 from agentbook.base.errors import JournalError, RunNotFound
@@ -16,6 +15,7 @@ from agentbook.base.ids import OPENING, root_of
 from agentbook.book import LoadedRun
 from agentbook.book.reading.export import loaded, read_tree
 from agentbook.book.runtime.loop_thread import call_on_user_loop
+from agentbook.durable.calls.named.other_runs import leave_calling_code
 from agentbook.durable.calls.provenance import provenance_of
 from agentbook.durable.journal.error_locations import warn
 from agentbook.durable.journal.records import InputPlaced
@@ -65,7 +65,11 @@ async def _replay(connection: Connection, redactor: Redactor, run: str, code: Ru
     if recorded.snapshot.type != code.name or recorded.snapshot.status == "purged":
         return
     hosts = await unwrapped.allowed_hosts(connection)
-    replay = partial(early_end, recorded, code, redactor, hosts, since=_seq_of(recorded, message))
+
+    async def replay() -> str:
+        leave_calling_code()  # a workflow that has started the run would record the timers of this replay
+        return await early_end(recorded, code, redactor, hosts, since=_seq_of(recorded, message))
+
     reason = await asyncio.to_thread(call_on_user_loop, replay)
     if reason:
         _warn_of_gap(reason)

@@ -281,9 +281,13 @@ class _StopButton:
             signal.signal(signal.SIGINT, self._before)
 
 
+def _is_kernels_thread() -> bool:
+    return "ipykernel" in sys.modules and threading.current_thread() is threading.main_thread()
+
+
 def _button_of_the_cell() -> _StopButton | None:
     """Install and return the SIGINT handler for the awaiting notebook cell, or None if there is none to interrupt."""
-    if "ipykernel" not in sys.modules or threading.current_thread() is not threading.main_thread():
+    if not _is_kernels_thread():
         return None
     handler = signal.getsignal(signal.SIGINT)
     if isinstance(handler, _StopButton):
@@ -329,11 +333,12 @@ async def awaited[T](
     here = asyncio.wrap_future(future)
     cancelled = None
     notified = False
+    # A signal that another thread received is handled only when the kernel's loop wakes. On a run's loop, a tick would
+    # count as a timer of its code, and be recorded.
+    tick = _TICK_SECONDS if _is_kernels_thread() else None
     with stop_button(detached) as pressed, waiting_for_book():
         try:
             while not here.done():
-                # In a kernel, a signal that another thread received is handled only when the loop wakes.
-                tick = _TICK_SECONDS if "ipykernel" in sys.modules else None
                 try:
                     await asyncio.wait([here], timeout=tick)
                 except asyncio.CancelledError as error:

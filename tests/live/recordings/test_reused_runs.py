@@ -1,6 +1,7 @@
 """Whatever is reused while recording is recorded, without a request, and replays in an empty book."""
 
 import asyncio
+import importlib
 import itertools
 import json
 import uuid
@@ -228,7 +229,11 @@ def test_the_agents_of_a_block(assert_recorded, kind, completes):
     assert_recorded(lambda book: asyncio.run(block(book)), before)
 
 
-def test_the_runs_and_the_batch_that_a_workflow_has_started(assert_recorded):
+def test_the_runs_and_the_batch_that_a_workflow_has_started(assert_recorded, monkeypatch):
+    # agentbook's own timers now fire at once, as on a busy machine. The workflow must not take them for its code's.
+    importlib.import_module("ipykernel")
+    monkeypatch.setattr("agentbook.book.runtime.loop_thread._TICK_SECONDS", 0)
+    monkeypatch.setattr("agentbook.reuse.dry_run._POLL", 0)
     agent = clerk()
     books = []
 

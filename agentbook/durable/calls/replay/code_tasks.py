@@ -349,7 +349,8 @@ class UserLoop(_Loop):
     def keep(self, task: asyncio.Task[Any], code: Code) -> None:
         """Exempt a task from cancellation when the loop closes, unless `code` has ended by then."""
         self._code_tasks[task] = code
-        task.add_done_callback(self._code_tasks.pop)  # the code refers to its task, so the weak key never expires
+        # The code refers to its task, so the weak key never expires. A task may be kept twice.
+        task.add_done_callback(lambda done: self._code_tasks.pop(done, None))
 
     def suspended_tasks(self) -> set[asyncio.Task[Any]]:
         """Return the tasks of code that has not ended: they may be suspended in a durable wait."""
