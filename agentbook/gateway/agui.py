@@ -221,7 +221,7 @@ class _Thread:
 
     async def _decide_approval(self, entry: ui.ResumeEntry) -> None:
         id_ = entry.interrupt_id
-        if entry.status == "resolved" and isinstance(entry.payload, dict) and "allow_effects" in entry.payload:
+        if entry.status == "resolved" and _allows_effects(entry.payload):
             bodies.AllowEffects.model_validate(entry.payload)
             require(self._caller, "run", "*")  # the answer also approves the calls of other runs
             await resources.execute(self._book, self.run, operations.allow_effects, id_, by=self._caller.name)
@@ -383,6 +383,10 @@ def _error_event(run: str, error: Exception) -> bytes:
     problem = for_end_user(error, run)
     event = ui.RunErrorEvent(message=f"{problem.detail} {problem.hint}".strip(), code=problem.code)
     return EventEncoder().encode(event).encode()
+
+
+def _allows_effects(payload: object) -> bool:
+    return isinstance(payload, dict) and "allow_effects" in payload
 
 
 def _interrupt(pending: Pending, call: str | None) -> ui.Interrupt:
