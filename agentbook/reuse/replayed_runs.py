@@ -1,19 +1,21 @@
 """The effects that a recording has answered, which must not count as done once the recording is gone.
 
-A cell or an agent's row starts a try, in which those effects ask. Any other run is refused (internals/tries.md).
+A cell or an agent's row starts a try, in which those effects ask. Any other start is refused, and a run that is
+resumed or sent a message halts before its next effect (internals/tries.md).
 """
 
 from __future__ import annotations
 
 from agentbook.base.errors import OperationRejected
 from agentbook.base.halt_messages import NEW_ID_REPEATS
+from agentbook.durable.calls.gate import Halt, NewCall
 from agentbook.durable.runs import storage
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.history.calls import Call
 from agentbook.history.stored_calls import read_histories
 from agentbook.jetstream.client.connection import Connection
 from agentbook.models.model import current_answering
-from agentbook.reuse.recorded_calls import runs_for_real
+from agentbook.reuse.recorded_calls import EffectNotRecorded, runs_for_real
 from agentbook.reuse.try_ledger import code_of
 
 OTHER_RUN_ID = f"use another run id. {NEW_ID_REPEATS}"
@@ -21,7 +23,11 @@ OTHER_RUN_ID = f"use another run id. {NEW_ID_REPEATS}"
 
 def lacks_replay_mark(run: RunSnapshot) -> bool:
     """Return whether a recording may now answer the calls of a run whose snapshot does not say so."""
-    return current_answering().result_of is not None and not run.replays
+    return not (is_without_recording() or run.replays)
+
+
+def is_without_recording() -> bool:
+    return current_answering().result_of is None
 
 
 async def mark_replay(connection: Connection, run: RunSnapshot) -> RunSnapshot:
@@ -46,6 +52,19 @@ async def replayed_effects(connection: Connection, run: RunSnapshot) -> list[Cal
 def _is_read(call: Call) -> bool:
     code = code_of(call)
     return code is not None and code.read_only
+
+
+def halt_after(replayed: Call, call: NewCall) -> Halt | None:
+    """Keep a run that continues without its recording from basing a real effect on a `replayed` one."""
+    if not call.is_users or call.read_only:
+        return None
+    return Halt(
+        EffectNotRecorded(
+            f"{call.name} has not started: this run has taken the result of {replayed.name} from a recording, so that "
+            "effect has not happened. Select the recording again. For real work, run the first cell of the "
+            "conversation again, or start a new run."
+        )
+    )
 
 
 def replay_refusal(run: str, effect: Call, advice: str) -> OperationRejected:

@@ -29,6 +29,8 @@ from agentbook import (
     workflow,
 )
 from agentbook.base.errors import ConfigError, NotRecorded
+from agentbook.base.ids import CELL_REQUEST
+from agentbook.book.tries import CurrentCode, TryMessage, next_try
 
 pytestmark = [pytest.mark.usefixtures("live_afterwards"), pytest.mark.rule("a-replay-runs-no-effect")]
 
@@ -359,12 +361,40 @@ async def test_a_replayed_effect_asks_in_a_new_try_once_the_recording_is_gone(bo
     assert ((await work("order-42")).id, paid) == (run.id, [42, 42])
 
 
-@pytest.mark.anyio
-async def test_a_replayed_read_does_not_make_a_run_unreal(book, file, refund):
-    agent = calling(tool(read_only=True)(refund))
-    agentbook.record(file, tools=["refund"])
-    await book.start(agent, "Look.")
-    agentbook.record(file, recorded=True, tools=["refund"])
-    await book.start(agent, "Look.", run_id="look")
+def test_a_replayed_conversation_bases_no_real_effect_on_the_recording(book, file, refund, paid):
+    async def model(request):
+        last = request.messages[-1]
+        return ToolCall("refund", {"order": int(last.content)}) if last.role == "user" else "Done."
+
+    agent = Agent("billing", model=model, tools=[tool(replay="unsafe")(refund)])
+    book.start(agent, "42").wait()
+    agentbook.record(file, recorded=True)
+    run = book.start(agent, "42", cell="ask", conversation=True)
+    run.wait()
+
     agentbook.record(None)
-    assert await book.start(agent, "Look.", run_id="look") == "receipt 1"
+    run.follow_up("43", request_id=f"{CELL_REQUEST}0")
+    with pytest.raises(RunHalted, match="taken the result of refund from a recording"):
+        run.wait()
+    edited = TryMessage("44", f"{CELL_REQUEST}1", replaces=f"{CELL_REQUEST}0")
+    with pytest.raises(agentbook.OperationRejected, match="first cell"):
+        book.core.service.call(next_try, book.core, run.id, CurrentCode.of(agent), ["message"], edited)
+    assert paid == [42]
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("in_block", [False, True])
+async def test_a_replayed_read_does_not_make_a_run_unreal(book, file, refund, in_block):
+    async def look(run_id):
+        if not in_block:
+            return await book.start(calling(tool(read_only=True)(refund)), "Look.", run_id=run_id)
+        reader = pydantic_ai.Tool(refund, metadata={"agentbook": {"read_only": True}})
+        agent = pydantic_ai.Agent("test", name="b", tools=[reader])
+        return (await agent.run("Look.", capabilities=[agentbook.Durable(run_id)])).output
+
+    agentbook.record(file, tools=["refund"])
+    await look("recorded")
+    agentbook.record(file, recorded=True, tools=["refund"])
+    await look("look")
+    agentbook.record(None)
+    assert "receipt 1" in await look("look")
