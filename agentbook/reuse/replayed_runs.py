@@ -62,7 +62,7 @@ def halt_after(replayed: Call, call: NewCall) -> Halt | None:
         EffectNotRecorded(
             f"{call.name} has not started: this run has taken the result of {replayed.name} from a recording, so that "
             "effect has not happened. Select the recording again. For real work, run the first cell of the "
-            "conversation again, or start a new run."
+            f"conversation again, or {OTHER_RUN_ID}"
         )
     )
 

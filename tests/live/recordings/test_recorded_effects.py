@@ -324,12 +324,12 @@ async def test_real_work_does_not_take_a_replayed_run_for_its_own(book, replayed
 
     async def work(name):
         if route == "run id":
-            await book.start(agent, "Refund.", run_id=name)
+            assert await book.start(agent, "Refund.", run_id=name) == "receipt 1"
         elif route == "row of a workflow":
-            book.map(billing, ["Refund."], name=name, progress=False)
+            assert list(book.map(billing, ["Refund."], name=name, progress=False).output) == ["receipt 1"]
         elif route == "agent in a block":
             async with book.run(name) as run:
-                await run.agent("billing", agent, "Refund.")
+                assert await run.agent("billing", agent, "Refund.") == "receipt 1"
         else:
             await pydantic_ai.Agent("test", name="b", tools=[refund]).run("Go.", capabilities=[agentbook.Durable(name)])
 
