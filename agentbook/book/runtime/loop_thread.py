@@ -334,7 +334,7 @@ async def awaited[T](
     cancelled = None
     notified = False
     # A signal that another thread received is handled only when the kernel's loop wakes. On a run's loop, a tick would
-    # count as a timer of its code, and be recorded.
+    # count as a timer of its code.
     tick = _TICK_SECONDS if _is_kernels_thread() else None
     with stop_button(detached) as pressed, waiting_for_book():
         try:

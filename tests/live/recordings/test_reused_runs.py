@@ -16,6 +16,7 @@ from support.providers.server import ModelServer
 
 import agentbook
 from agentbook import Agent, FunctionAgent, journaled_tools, sub_agent, tool, workflow
+from agentbook.durable.calls.replay.code_execution import CodeExecution
 
 pytestmark = [pytest.mark.usefixtures("live_afterwards"), pytest.mark.rule("what-is-reused-is-recorded")]
 
@@ -230,10 +231,10 @@ def test_the_agents_of_a_block(assert_recorded, kind, completes):
 
 
 def test_the_runs_and_the_batch_that_a_workflow_has_started(assert_recorded, monkeypatch):
-    # agentbook's own timers now fire at once, as on a busy machine. The workflow must not take them for its code's.
-    importlib.import_module("ipykernel")
-    monkeypatch.setattr("agentbook.book.runtime.loop_thread._TICK_SECONDS", 0)
-    monkeypatch.setattr("agentbook.reuse.dry_run._POLL", 0)
+    importlib.import_module("ipykernel")  # in a kernel, a wait ticks
+    timers = []
+    set_timer = CodeExecution.set_timer
+    monkeypatch.setattr(CodeExecution, "set_timer", lambda *arguments: timers.append(1) or set_timer(*arguments))
     agent = clerk()
     books = []
 
@@ -248,6 +249,7 @@ def test_the_runs_and_the_batch_that_a_workflow_has_started(assert_recorded, mon
         return book.start(month, run_id="month").wait()
 
     assert_recorded(work)
+    assert not timers, "agentbook's own timers must not count as the workflow's"
 
 
 @pytest.mark.parametrize("kind", KINDS)
