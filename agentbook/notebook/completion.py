@@ -29,17 +29,22 @@ _VALUES: dict[str, tuple[str, ...]] = {
     "--durability": ("disk", "process"),
     "--status": tuple(word.replace(" ", "_") for word in STATUSES),
 }
+_MESSAGE_LINES = ("%steer", "%followup")
 _OPTION = re.compile(r"(?<![\w-])--?[a-z][a-z-]*")
 
 
 def completions(magic: str, usage: str, rest: str, names: dict[str, Any]) -> list[str]:
-    """Return the completions of a magic's arguments `rest`, which end at the cursor. `usage` is its help."""
+    """Return the completions of the arguments `rest` of ``%name`` or ``%%name``, up to the cursor.
+
+    Args:
+        usage: the magic's help.
+    """
     *before, prefix = rest.split(" ")
     arguments = [word for word in before if word]
     if arguments and arguments[-1] in _VALUES:
         found: list[str] = list(_VALUES[arguments[-1]])
     elif arguments and arguments[-1] == "--run":
-        found = _runs()
+        found = _runs() if magic == "%%turn" else [*_runs(), *_handles(names)]
     elif prefix.startswith("-"):
         found = sorted(set(_OPTION.findall(usage)))
     else:
@@ -50,16 +55,19 @@ def completions(magic: str, usage: str, rest: str, names: dict[str, Any]) -> lis
 def _words(magic: str, usage: str, arguments: list[str], names: dict[str, Any]) -> list[str]:
     if arguments:
         return []
-    if magic == "turn":
+    if magic == "%%turn":
         return sorted({item.name for item in declared_in(names).values() if isinstance(item, BaseAgent)})
-    if magic == "agentbook":
+    if magic == "%agentbook":
         return ["up", "down", "status", "connect", "record"]
-    if magic == "crash":
+    if magic == "%crash":
         return [*failpoints(), "explore", "off", "run", "wake"]
-    if "[RUN]" not in usage:
+    if "[RUN]" not in usage or magic in _MESSAGE_LINES:
         return []
-    handles = [name for name, item in names.items() if isinstance(item, Run) and not name.startswith("_")]
-    return [*_runs(), *handles]
+    return [*_runs(), *_handles(names)]
+
+
+def _handles(names: dict[str, Any]) -> list[str]:
+    return [name for name, item in names.items() if isinstance(item, Run) and not name.startswith("_")]
 
 
 def _positional(words: list[str]) -> list[str]:

@@ -34,7 +34,7 @@ NAMES = {
         "journal",
         "crash",
     ),
-    "cell": ("turn", "followup"),
+    "cell": ("turn", "steer", "followup"),
 }
 _LINE = re.compile(r"^\s*(%%?)(\w+)\s+(.*)$")
 
@@ -124,4 +124,4 @@ def _completions(line: str, shell: Any) -> list[str]:
         return []
     from agentbook.notebook.completion import completions
 
-    return completions(name, magic.__doc__ or "", rest, shell.user_ns)
+    return completions(sign + name, magic.__doc__ or "", rest, shell.user_ns)

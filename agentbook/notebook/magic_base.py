@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import re
 from collections.abc import Callable, Mapping
 from typing import Any, cast
 
@@ -18,7 +17,7 @@ from IPython.core.magic import (
 import agentbook
 from agentbook.agents.authoring import BaseAgent
 from agentbook.agents.authoring.runnables import declared_in
-from agentbook.base.errors import AgentbookError, AnswerInDoubt, ConfigError, RunNotFound
+from agentbook.base.errors import AgentbookError, AnswerInDoubt, RunNotFound
 from agentbook.base.ids import check_any_run_id, first_try, try_number
 from agentbook.base.lazy_names import resolved
 from agentbook.base.notices import echo
@@ -114,16 +113,6 @@ class AgentbookMagics(Magics):
                 return Run(book, run_id)
         raise RunNotFound(f"Run {text!r} not found in this book. List the runs with %runs.")
 
-    def run_before(self, line: str) -> tuple[Run | None, str]:
-        """Split a magic's line into a run and the remaining text. The first word selects the run, if it names one."""
-        word, _, rest = line.strip().partition(" ")
-        if re.fullmatch(r"\{\w+\}", word.strip("'\"")):
-            return None, line.strip()  # the message starts with a variable
-        try:
-            return self.handle(word.strip("'\"")), rest.strip()
-        except (RunNotFound, ConfigError):
-            return None, line.strip()
-
     def addressed(self, magic_name: str, text: str, word: str | None) -> tuple[CellRequest, Run]:
         """Return the request of a magic that writes, and its run, which `word` may name."""
         if word is None:
@@ -162,3 +151,10 @@ class AgentbookMagics(Magics):
             raise UsageError(f"`{text}` is a workflow or a handler, not an agent. Start it with book.start({text}).")
         value = wrap_foreign(self.user_namespace[text])  # raises if a Pydantic AI agent lacks an extra
         raise UsageError(not_an_agent(value, text, otherwise=f"Available agents: {known}"))
+
+
+def make_default(run: Run) -> None:
+    """Make a run the one that a magic without RUN refers to, unless it is a row of a batch."""
+    snapshot = run.book.core.snapshot_of(run.id)
+    if snapshot is not None and not snapshot.in_batch:
+        run.book.last_run = run.id

@@ -137,6 +137,9 @@ def test_agents_runs_and_options_complete(completer, name):
     start_waiting(completer, "post", name)
     assert "holder" in completed(completer, "%%turn ho")
     assert name in completed(completer, "%timeline peop")
+    for line in ("%followup --run peop", "%steer --run peop", "%%followup peop", "%%steer peop"):
+        assert name in completed(completer, line)
+    assert name not in completed(completer, "%followup peop")
     assert completed(completer, "%agentbook d") == ["down"]
     assert "halted" in completed(completer, "%runs --status ")
     assert {"--force", "--wait"} <= set(completed(completer, "%resume --"))

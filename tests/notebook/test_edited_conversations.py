@@ -77,7 +77,7 @@ def marks(kernel):
 )
 def test_a_new_message_uses_the_edited_agent_and_marks_the_change_once(kernel, definition, old, part):
     talk(kernel, definition)
-    for send in ("%followup run Again", "%steer run Once more"):
+    for send in ("%followup --run run Again", "%steer --run run Once more"):
         assert not execute(kernel, definition.replace(old, "edited")).text
         execute(kernel, f"{send} {next(numbers)}")
         assert answer(kernel) == "small English".replace(old, "edited")
@@ -154,5 +154,5 @@ def test_a_tool_that_was_edited_without_its_agent_is_reported(kernel):
 def test_an_agent_that_cannot_read_the_conversation_is_refused(kernel):
     talk(kernel)
     execute(kernel, FUNCTION)
-    assert "another kind of agent" in kernel.execute("%followup run Again").text
+    assert "another kind of agent" in kernel.execute("%followup --run run Again").text
     assert kernel.value("len(run.inputs())") == "0"

@@ -37,9 +37,9 @@ def there(kernel):
 def hooks(kernel):
     """Count the extension's hooks in the shell."""
     return kernel.value(
-        "import sys\nfrom agentbook.notebook import magic_lines, tool_output\n"
+        "import sys\nfrom agentbook.notebook import input_transformers, tool_output\n"
         "from agentbook.book.reading.live_display import live_views\n"
-        "(sum(each is magic_lines.await_magics for each in get_ipython().input_transformers_post),"
+        "(sum(each is input_transformers.await_magics for each in get_ipython().input_transformers_post),"
         " sum(hasattr(each, 'is_agentbook') for each in get_ipython().Completer.custom_matchers),"
         " [type(each).__name__ for each in (sys.stdout, getattr(sys.stdout, 'stream', None))], not live_views)"
     )

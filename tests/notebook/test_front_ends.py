@@ -200,7 +200,7 @@ def test_jupyterlab_recognizes_the_cells_that_vs_code_has_saved(session):
 
 @pytest.mark.rule("recorded-work-is-not-repeated")
 @pytest.mark.parametrize("front_end", ["VS Code", "classic"])
-@pytest.mark.parametrize("magic", ["%followup --wait", "%followup run --wait"])
+@pytest.mark.parametrize("magic", ["%followup --wait", "%followup --run run --wait"])
 def test_an_old_follow_up_without_an_id_shows_its_answer_and_sends_nothing(session, front_end, magic):
     document = session.document
     execute = document.run if front_end == "VS Code" else lambda cell: session.kernel.execute(cell.source)
@@ -229,7 +229,7 @@ def test_without_an_id_a_magic_that_cannot_tell_its_run_is_refused(session):
     assert "Nothing was sent" in refusal
     current = session.kernel.value("book.last_run").strip("'")
     assert current in refusal
-    assert session.document.run(cells[1], f"%followup {current} --wait pay").answer == "C | pay"
+    assert session.document.run(cells[1], f"%followup --run {current} --wait pay").answer == "C | pay"
     assert session.paid == ["A: pay", "B: pay", "C: pay"]
 
 
@@ -273,7 +273,7 @@ def test_a_crash_cell_is_not_repeated_once_it_is_saved_and_is_not_another_notebo
 def test_a_job_for_each_order_names_its_run_in_every_magic_and_repeats_nothing(session):
     kernel = session.kernel
     job = ["%%turn clerk --wait --run {shop}-{order}\n{order}", "%%turn clerk --wait --run log-{shop}-{order}\nlog"]
-    job += ["%followup {shop}-{order} --wait pay", "%followup --wait {order}", "%chat {shop}-{order}"]
+    job += ["%followup --run {shop}-{order} --wait pay", "%followup --wait {order}", "%chat {shop}-{order}"]
     for started, order in enumerate((41, 42, 42)):
         session.restart()
         kernel.execute(f"del __vsc_ipynb_file__\n{order=}\n{started=}\nshop = 'shop{session.number}'")
@@ -281,7 +281,7 @@ def test_a_job_for_each_order_names_its_run_in_every_magic_and_repeats_nothing(s
         assert [cell.text for cell in cells] == [""] * len(job)
         assert cells[-1].answer == f"{order} | pay | {order}"
     assert session.paid == ["41: pay", "42: pay"]
-    assert "not found" in kernel.execute("%followup order-{order} pay", allow_stdin=False).text
+    assert "not found" in kernel.execute("%followup --run order-{order} pay", allow_stdin=False).text
 
 
 def test_a_job_fails_if_its_try_holds_an_effect(session):
@@ -312,7 +312,7 @@ def test_each_visitor_of_voila_has_conversations_of_their_own(visitors):
     pages = [
         ["%%turn clerk --wait -o run\nhi", "%followup --wait {who}"],
         ["%%turn clerk --wait --run desk\nhi", "%%turn clerk --wait --run desk -o run\n{who}"],
-        ["%%turn clerk --wait --run chat -o run\nhi", "%followup chat --wait {who}"],
+        ["%%turn clerk --wait --run chat -o run\nhi", "%followup --run chat --wait {who}"],
         ["run = book.start(clerk, 'hi', cell='own', conversation=True)\nrun.wait()", "run.follow_up(who);"],
     ]
     for who, kernel in zip(("ada", "ben"), visitors, strict=True):

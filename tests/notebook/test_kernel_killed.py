@@ -60,11 +60,11 @@ asker = Agent("asker", model=ScriptedModel(["Hello.", ToolCall("refund", {}), "R
 
 @pytest.mark.rule("a-run-without-its-code-says-so")
 def test_a_kernel_that_lacks_the_agent_neither_waits_for_its_run_nor_shows_it_as_running(kernel, setup_cell):
-    follow_up = "%followup chat --wait Refund."
+    follow_up = "%followup --run chat --wait Refund."
     advice = "run the cell that defines asker, and then the run's own cell or %resume chat"
     kernel.execute(ASKER)
     kernel.execute("%%turn asker --run chat --wait\nHi.")
-    kernel.execute("%followup chat Refund.")
+    kernel.execute("%followup --run chat Refund.")
     assert not kernel.execute("assert book.get('chat').pending(DEADLINE)").errors
     kernel.stop()
     kernel.start()

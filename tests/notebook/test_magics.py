@@ -31,8 +31,8 @@ def value_of(cell):
 UNKNOWN = {
     "agentbook": ["nope_1", "--nope", "status --dir nope", "connect nats://127.0.0.1:1 --dir nope"],
     "turn": ["nope_1", "greeter --nope", "nope_1 --wait --run new"],
-    "steer": ["nope_1 hello", "--nope hello", "done --nope hello"],
-    "followup": ["nope_1 hello", "--nope hello", "done --wait --nope hello"],
+    "steer": ["--run nope_1 hello", "--nope hello", "--run done --nope hello"],
+    "followup": ["--run nope_1 hello", "--nope hello", "--run done --wait --nope hello"],
     "chat": ["nope_1", "--nope", "'nope 1*'"],
     "timeline": ["nope_1", "--nope"],
     "graph": ["nope_1", "--nope", "--format nope"],
@@ -74,6 +74,7 @@ def test_an_unknown_agent_run_or_option_gets_one_line_and_writes_nothing(done):
         "größer, 日本語, 🚀, e\u0301",
         "%timeline is no magic here\n!nor a command",
         "two\n\nparagraphs",
+        "In [1]: why does this fail?\n>>> if x:\n...     y",
     ],
 )
 @pytest.mark.parametrize("wait", ["", "--wait"])
@@ -97,9 +98,11 @@ def test_the_text_of_a_cell_is_the_message_as_it_is(kernel, body, wait):
         ("%graph book", "`book` has the type Book"),
         ("%%turn greeter --run done\nhi", "not of `greeter`. Omit `--run done`"),
         ("%%turn greeter --run 'cost $5, {book}'\nhi", "cost $5, {book}"),
-        ("%steer done", "Usage: %steer [RUN] TEXT"),
-        ("%followup dome-1 hello", "'dome-1' not found"),
-        ("%followup donee hello", "'donee' not found"),
+        ("%steer --run done", "Usage: %steer [--run NAME] TEXT"),
+        ("%followup --run --wait hello", "Name one run"),
+        ("%%followup donee\nhello", "'donee' not found"),
+        ("%%followup done and also\nhello", "not 'done and also'. Write the whole message below it"),
+        ("%%turn greeter and also\nhello", "unrecognized arguments: and also"),
         ("%timeline nothing", "'nothing' not found in this book. List the runs with %runs"),
         ("%graph nothing", "'nothing' not found"),
         ("%graph done --format png", "invalid choice: 'png'"),
@@ -123,7 +126,7 @@ def test_a_run_that_fails_is_one_sentence_without_a_traceback(kernel):
     assert (
         line == "Run fails has ended, and was started with a different text. Omit `--run fails` to start a new run.\n"
     )
-    assert "Run fails is failed and accepts no more inputs" in usage_error(kernel.execute("%steer fails hello"))
+    assert "Run fails is failed and accepts no more inputs" in usage_error(kernel.execute("%steer --run fails hello"))
 
 
 def test_the_handle_of_a_failed_run_raises_its_error(kernel):
@@ -288,8 +291,8 @@ def test_new_text_is_a_follow_up_and_repeated_text_is_deduplicated(kernel):
 def test_steer_and_followup_send_their_text_verbatim(kernel):
     kernel.execute(ECHO)
     kernel.execute("%%turn talker --run steered --conversation --wait\nhi")
-    assert "steer" in kernel.execute("%steer steered use 'staging' for $5").card
-    assert "follow-up" in kernel.execute("%followup steered and then, {why}").card
+    assert "steer" in kernel.execute("%steer --run steered use 'staging' for $5").card
+    assert "follow-up" in kernel.execute("%followup --run steered and then, {why}").card
     kernel.execute("await agentbook.current().get('steered')")
     assert kernel.value("[each.content for each in agentbook.current().get('steered').inputs()]") == (
         "[\"use 'staging' for $5\", 'and then, {why}']"

@@ -46,7 +46,7 @@ def heard(kernel, run="run"):
 
 
 @pytest.mark.rule("recorded-work-is-not-repeated")
-@pytest.mark.parametrize("magic", ["%followup {}yes", "%steer yes {}", "%%followup run {}\nyes"])
+@pytest.mark.parametrize("magic", ["%followup {}yes", "%steer {}yes", "%%followup run {}\nyes"])
 def test_each_cell_sends_its_message_once_until_again(kernel, cell, magic):
     cell(0, "%%turn talker --wait -o run\nhi")
     for number in (1, 2, 1, 2):
@@ -98,7 +98,7 @@ def test_queued_cells_each_get_their_own_answer_live(kernel, cell):
     kernel.until(lambda: "read at turn 2" in steer.card)
 
 
-@pytest.mark.parametrize("name", ["", "run"])
+@pytest.mark.parametrize("name", ["", "--run run"])
 def test_a_rerun_stays_with_its_conversation_and_follows_a_new_try(kernel, cell, name):
     followup = f"%followup {name} --wait more"
     cell(0, "%%turn talker --wait -o run\nada")
@@ -164,7 +164,7 @@ def test_the_next_cell_recovers_a_try_that_has_crashed_before_its_edited_message
         cell(number, f"%%turn talker --run early --wait\n{text}")
     cell(4, "%crash after_claim")
     assert "was killed" in cell(2, "%%turn talker --run early --wait\nTHREE").text
-    assert cell(3, "%followup early --wait four").answer == "one+two+THREE+four"
+    assert cell(3, "%followup --run early --wait four").answer == "one+two+THREE+four"
 
 
 def test_under_nbclient_an_edited_cell_is_known_by_its_place(kernel, setup_cell):

@@ -54,7 +54,7 @@ CELLS = [
     "%%turn clerk --run shop --wait\nRefund order 6",
     "%%turn clerk --run shop --wait\nRefund order 6",
     "%cancel",
-    "%followup first --wait Refund order 7",
+    "%followup --run first --wait Refund order 7",
     "%%turn clerk --wait\nRefund order 8",
     "%%turn clerk --wait\nHello",
     "%%turn clerk --wait\nHello",

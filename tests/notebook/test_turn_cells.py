@@ -254,7 +254,7 @@ def test_the_name_of_a_run_may_have_a_variable_and_means_its_newest_try(kernel):
     assert "book.get('order-42--try2')" in ran(kernel, "old = book.get('order-42')").text
     shown = ran(kernel, "%chat old")
     assert (shown.answer, shown.text) == ("Refnd", "`old` is try 1 of its cell. The newest one is order-42--try2.\n")
-    assert ran(kernel, "%followup old --wait more", cellId="order-more").answer == "Refund | more"
+    assert ran(kernel, "%followup --run old --wait more", cellId="order-more").answer == "Refund | more"
 
 
 @pytest.mark.parametrize("tries", [1, 2])

@@ -106,7 +106,7 @@ def test_an_interrupted_wait_is_saved_with_the_calls_so_far_and_its_pause(kernel
 def test_a_follow_up_that_waits_behind_a_question_shows_it(kernel, run):
     assert not kernel.execute(f"%%turn asker --run {run}\nRefund.").errors
     assert not kernel.execute(f"assert book.get({run!r}).pending(DEADLINE)").errors
-    cell = kernel.begin(f"%followup {run} --wait Thanks.", allow_stdin=False)
+    cell = kernel.begin(f"%followup --run {run} --wait Thanks.", allow_stdin=False)
     kernel.until(lambda: cell.cards)
 
     def asks():

@@ -143,7 +143,7 @@ class Shop:
         return self.run(f"%%turn {variable} --wait --run {self.name}\n{ORDER}", cellId=f"{self.name}-1")
 
     def follow_up(self):
-        return self.run(f"%followup --wait {self.name} {FOLLOW_UP}", cellId=f"{self.name}-2")
+        return self.run(f"%followup --wait --run {self.name} {FOLLOW_UP}", cellId=f"{self.name}-2")
 
     @property
     def effects(self):
