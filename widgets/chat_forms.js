@@ -2,7 +2,7 @@
 
 import { bdi, make, viewName } from "./dom.js";
 
-// Return a field's row, and `changed`, which returns its new value as JSON, or undefined if the user has kept the old one.
+// Return a field's row, and `changed`, which returns what the user has typed, or undefined if that is the old value.
 /** @param {ab.FormField} field */
 export function formField({ label, text, is_json: isJson, hint, choices }) {
   const options = [...new Set([...choices, text])].map((choice) => make("option", { value: choice }, choice));
@@ -12,10 +12,7 @@ export function formField({ label, text, is_json: isJson, hint, choices }) {
   control.setAttribute("aria-label", label);
   control.value = text;
   const initial = control.value; // a text area normalizes line breaks
-  const changed = () => {
-    if (control.value === initial) return undefined;
-    return isJson ? control.value : JSON.stringify(control.value);
-  };
+  const changed = () => (control.value === initial ? undefined : control.value);
   const row = make(
     "label",
     { class: "ab-form-row" },
@@ -78,7 +75,7 @@ export class Forker {
 
   /** @param {ab.Reply} reply */
   show({ field, refusal }) {
-    const editor = field && formField({ ...field, hint: field.is_json ? "JSON" : "" });
+    const editor = field && formField(field);
     const request = viewName(); // a repeated request opens the same fork
     let sending = false;
     const onclick = () => {

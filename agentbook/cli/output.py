@@ -241,8 +241,9 @@ def with_book(command: Callable[..., None]) -> Callable[..., None]:
 
 def _options_of(options: type[Options]) -> Iterator[inspect.Parameter]:
     for name, field in options.model_fields.items():
-        option = typer.Option(f"--{name.replace('_', '-')}", help=field.description)
-        yield _keyword(name, Annotated[field.annotation, option], field.default)
+        is_number = name in options.numbers()  # `Options.parse` reads it, because Typer would take 1.000 for 1
+        option = typer.Option(f"--{name.replace('_', '-')}", help=field.description, metavar="N" if is_number else None)
+        yield _keyword(name, Annotated[str | None if is_number else field.annotation, option], field.default)
 
 
 def _keyword(name: str, annotation: object, default: object = None) -> inspect.Parameter:

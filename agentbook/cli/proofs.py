@@ -5,13 +5,13 @@
 
 from __future__ import annotations
 
-import json as json_module
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
-from agentbook.base.errors import ConfigError, InvalidProof, UsageError
+from agentbook.base.errors import InvalidProof, UsageError
+from agentbook.base.typed_values import read_value
 from agentbook.book import Run
 from agentbook.book.commands import operations
 from agentbook.book.commands.typed_answers import TypedText
@@ -67,13 +67,7 @@ def verify(
 def _parse_arguments(arguments: str | None) -> Any:
     if arguments is None:
         return None
-    try:
-        parsed = json_module.loads(arguments)
-        if parsed is None:
-            raise ValueError("expected a list or an object")  # None would skip the check
-    except (ValueError, RecursionError) as error:
-        raise ConfigError(f"Invalid JSON in --arguments: {error}.") from None
-    return parsed
+    return read_value(arguments, {"type": ["array", "object"]}, name="--arguments")
 
 
 def key(

@@ -472,12 +472,12 @@ def release(book: Book, key: _EffectKey) -> None:
 def answer(
     run: Run,
     question: Annotated[str, typer.Argument(metavar="QUESTION", help="Its id, as shown by `pending` and `show`.")],
-    value: Annotated[str, typer.Argument(metavar="VALUE", help="JSON, or a plain string.")],
+    value: Annotated[str, typer.Argument(metavar="VALUE", help="The answer, in the type that the question expects.")],
     by: Decider = None,
     early: Annotated[bool, typer.Option("--early", help="Keep the answer until the run asks this question.")] = False,
     id: Id = None,  # noqa: A002 - the option's name
 ) -> None:
-    """Answer an open question. The first answer is final."""
+    """Answer an open question. The first valid answer is final."""
     result = execute(run, operations.answer, question, TypedText(value), by=by, early=early, request_id=id)
     _answered(run, result.text)
 

@@ -191,7 +191,7 @@ class _Thread:
             run_id=self.run, agent=self._agent, input=first.content, conversation=is_agent, labels=labels
         )
         try:
-            await resources.start(self._book, wanted, typed=True)
+            await resources.start(self._book, wanted, is_message=True)
         except OperationRejected as error:
             # After a conflict, another tab has started the run first, and this message becomes a follow-up.
             if error.reason != "run_conflict":
@@ -390,7 +390,7 @@ def _allows_effects(payload: object) -> bool:
 
 
 def _interrupt(pending: Pending, call: str | None) -> ui.Interrupt:
-    interrupt = partial(ui.Interrupt, message=pending.prompt, expires_at=pending.until)
+    interrupt = partial(ui.Interrupt, message=f"{pending.prompt}\n{pending.cause}".strip(), expires_at=pending.until)
     if pending.kind == "question":
         return interrupt(id=pending.subject, reason="input_required", response_schema=pending.schema_)
     schema = bodies.ApprovalRequest.model_json_schema()

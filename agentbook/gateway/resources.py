@@ -15,11 +15,12 @@ from fastapi.concurrency import run_in_threadpool
 
 from agentbook.agents.authoring import WorkflowFunction
 from agentbook.base import codec
-from agentbook.base.errors import InvalidInput, NotFound, RunNotFound
+from agentbook.base.codec import schemas
+from agentbook.base.errors import NotFound, RunNotFound
 from agentbook.base.ids import check_any_run_id, root_of
+from agentbook.base.typed_values import read_value
 from agentbook.book import Book, Input, Run
 from agentbook.book.commands import operations
-from agentbook.book.commands.typed_answers import json_or_text
 from agentbook.book.forks import forking
 from agentbook.book.listings import RunList, listed
 from agentbook.book.reading import outcome
@@ -65,22 +66,21 @@ _REQUESTS: dict[AnswerName, tuple[str, dict[str, Any]]] = {
 """The path below the run, and the body, of each answer that one request of the API can give."""
 
 
-async def start(book: Book, request: bodies.StartRequest, *, typed: bool = False) -> bool:
+async def start(book: Book, request: bodies.StartRequest, *, is_message: bool = False) -> bool:
     """Start a run as `Book.start` does. Return False if it already existed.
 
     Args:
-        typed: A user typed the input, so a string that a workflow rejects is read as JSON.
+        is_message: The input is a chat's message, which stays text unless a workflow declares another type.
     """
     run_input = request.input
     flow = book.core.worker.known.registered.get(request.agent)
-    if isinstance(flow, WorkflowFunction):
-        try:
-            run_input = await run_in_threadpool(flow.input_from_json, run_input)
-        except InvalidInput:
-            if not (typed and isinstance(run_input, str)):
-                raise
+    if isinstance(run_input, str) and (request.typed or is_message):
+        schema = await run_in_threadpool(flow.input_schema) if isinstance(flow, WorkflowFunction) else None
+        if request.typed or not schemas.takes_text(schemas.alternatives(schema)):
             bodies.check_values(run_input.encode())
-            return await start(book, request.model_copy(update={"input": json_or_text(run_input)}))
+            run_input = read_value(run_input, schema, name="input", keeps_quotes=True, in_words=True)
+    if isinstance(flow, WorkflowFunction):
+        run_input = await run_in_threadpool(flow.input_from_json, run_input)
     run = await book.astart(
         request.agent,
         run_input,

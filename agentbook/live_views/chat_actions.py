@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from typing import cast
 
-from agentbook.base.codec import schemas
+from pydantic import JsonValue
+
 from agentbook.base.errors import OperationRejected, UsageError
 from agentbook.book import Book, Run, tries
 from agentbook.book.commands import operations
 from agentbook.book.commands.options import ResumeFilters
-from agentbook.book.commands.typed_answers import current_user, json_or_text, typed_result
+from agentbook.book.commands.typed_answers import NO_RESULT, TypedText, current_user
 from agentbook.book.reading.live_facts import items_of
-from agentbook.durable.runs import storage
+from agentbook.durable.journal.approval_requests import approval_id, arguments_of
+from agentbook.durable.runs import answers, storage
 from agentbook.durable.runs.pending_items import Waiting
 from agentbook.views.chat.buttons import answer_in
+from agentbook.views.chat.forms import read_changes
 from agentbook.views.messages import Message
 
 
@@ -46,7 +48,7 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
                 await _withdraw(run, request_id, by)
             await operations.resume(book.core, run.id, remote=by is not None)
         case "answer":
-            answer = _answer(item, message)
+            answer = _answer(message)
             await operations.answer(book.core, run.id, subject, answer, by=by)
         case "approve" | "deny" as decision:
             await operations.decide(
@@ -55,16 +57,16 @@ async def act(run: Run, message: Mapping[str, object], by: str | None = None, *,
         case "approve_for_run":
             await operations.decide(book.core, run.id, subject, True, by=by, for_run=True)
         case "edit_arguments":
-            await operations.decide(book.core, run.id, subject, True, by=by, arguments=_edited_arguments(message))
+            arguments = await _edited_arguments(run, subject, message)
+            await operations.decide(book.core, run.id, subject, True, by=by, arguments=arguments)
         case "pretend":
-            await operations.decide(book.core, run.id, subject, True, by=by, value=typed_result(text))
+            await operations.decide(book.core, run.id, subject, True, by=by, value=TypedText(text))
         case "allow_effects":
             await operations.allow_effects(book.core, run.id, subject, by=by)
         case "keep":
             await operations.keep(book.core, run.id, subject, by=by)
         case "resolve":
-            has_value = message.get("outcome") == "happened" and text.strip()
-            value = typed_result(text) if has_value else None
+            value = TypedText(text) if text.strip() else NO_RESULT
             outcome = operations.outcome_arguments(message.get("outcome"), value, text.strip())
             await operations.resolve(book.core, run.id, subject, **outcome, by=by, only=only)
         case "rule":
@@ -128,12 +130,14 @@ def _unread_messages(run: Run, item: Waiting | None) -> list[str]:
     return item.without
 
 
-def _edited_arguments(message: Mapping[str, object]) -> dict[str, object]:
+async def _edited_arguments(run: Run, subject: str, message: Mapping[str, object]) -> dict[str, JsonValue]:
+    """Read a form's changes by the recorded question, which a repeated message finds too."""
     changes = message.get("changes")
-    if not isinstance(changes, dict):
-        return {}
-    texts = cast("dict[str, object]", changes)
-    return {name: parse_json(name, str(text)) for name, text in texts.items()}
+    asked = await answers.recorded_question(run.book.core.connection, run.id, approval_id(subject))
+    if not isinstance(changes, dict) or asked is None:
+        raise OperationRejected(f"Run {run.id} has not asked to approve these arguments. Check its state.", "moved_on")
+    texts = {name: str(text) for name, text in cast("dict[str, object]", changes).items()}
+    return read_changes(texts, arguments_of(asked), asked.parameters)
 
 
 def _steps(run: Run, item: Waiting | None, change: str) -> tuple[str, ...]:
@@ -143,13 +147,11 @@ def _steps(run: Run, item: Waiting | None, change: str) -> tuple[str, ...]:
     return item.mismatch.rulings[change]
 
 
-def _answer(item: Waiting | None, message: Mapping[str, object]) -> object:
-    """Parse an answer. A button sends JSON; typed text is a string if the question accepts one, and otherwise JSON."""
+def _answer(message: Mapping[str, object]) -> object:
+    """Return an answer. A button sends JSON as its `value`, and a box sends `text`."""
     if "value" in message:
-        return json_or_text(_text(message, "value"))
-    text = _nonempty(_text(message, "text"))
-    is_rejected = item is not None and schemas.validation_error(text, item.schema)
-    return json_or_text(text) if is_rejected else text
+        return TypedText(_text(message, "value"))
+    return TypedText(_nonempty(_text(message, "text")), keeps_quotes=True)
 
 
 async def _item_to_answer(run: Run, message: Mapping[str, object]) -> Waiting | None:
@@ -170,13 +172,6 @@ async def _item_to_answer(run: Run, message: Mapping[str, object]) -> Waiting | 
         raise OperationRejected(f"Run {run.id} has changed since it asked. Check it, then decide.", "moved_on")
     item.refuse_unless_permitted(answer_in(message))
     return item
-
-
-def parse_json(name: str, text: str) -> object:
-    try:
-        return json.loads(text)
-    except (ValueError, RecursionError):
-        raise UsageError(f'Invalid JSON for {name}: {text!r:.80}. Put a string in double quotes: "text".') from None
 
 
 def _nonempty(text: str) -> str:

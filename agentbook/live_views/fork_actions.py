@@ -16,10 +16,10 @@ from agentbook.book import Run
 from agentbook.book.forks import forking
 from agentbook.book.forks.compare import Comparison, compare_named
 from agentbook.durable.journal.payloads import unspilled
+from agentbook.durable.journal.records import Question
 from agentbook.durable.runs import storage
 from agentbook.history.calls import Call
 from agentbook.history.exchanges import by_message, counterpart
-from agentbook.live_views.chat_actions import parse_json
 from agentbook.models.files import Attachment
 from agentbook.models.plain_values import as_json, of_stored, placeholder, without_attachments
 from agentbook.reuse.forks import ForkChange, fork_id
@@ -41,6 +41,7 @@ class _Editable:
         argument: the field of `ForkChange` that takes the edited value.
         attachments: the pictures and files for which `value` has placeholders.
         refusal: the reason why the value cannot be edited. The call can still be made again.
+        schema: the JSON Schema of an answer.
     """
 
     label: str
@@ -48,6 +49,11 @@ class _Editable:
     argument: str = "value"
     attachments: list[Attachment] = field(default_factory=list[Attachment])
     refusal: str = ""
+    schema: JsonValue = None
+
+    @property
+    def form_field(self) -> forms.FormField:
+        return forms.field_of("value", self.value, self.label, self.schema)
 
 
 async def edit_or_fork(run: Run, message: Mapping[str, object], by: str | None = None) -> Message:
@@ -70,7 +76,7 @@ async def edit_or_fork(run: Run, message: Mapping[str, object], by: str | None =
     if "value" in message:
         if editable.refusal:
             raise UsageError(editable.refusal)
-        edited = parse_json("the value", str(message["value"]))
+        edited = editable.form_field.read(str(message["value"]), editable.schema)
         change = replace(change, **{editable.argument: _with_attachments(edited, editable.attachments)})
     elif point is not None and point.kind == "input":  # without a value, the fork would drop the message
         change = replace(change, value=_with_attachments(editable.value, editable.attachments))
@@ -107,7 +113,7 @@ async def message_in(other: Run, run: Run, message: str | None) -> str | None:
 def _form(editable: _Editable) -> Message:
     if editable.refusal:
         return {"refusal": editable.refusal}
-    described = forms.field_of("value", editable.value, editable.label)
+    described = editable.form_field
     if len(described.text) > forms.LONGEST:
         return {"refusal": _TOO_LARGE}
     return {"field": to_json(described)}
@@ -137,8 +143,9 @@ async def _editable(run: Run, point: Call | None, *, on_request: bool) -> _Edita
         if error:
             return _read_by_model("Result", f"{error.type}: {error.message}")
         return _read_by_model("Result", stored)
-    if point.kind == "question":
-        return _read_by_code("Answer", stored)
+    asked = point.events[0].record
+    if isinstance(asked, Question):
+        return replace(_read_by_code("Answer", stored), schema=asked.schema_)
     return _read_by_code("Result", stored)
 
 

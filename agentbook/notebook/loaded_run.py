@@ -30,7 +30,7 @@ class LoadedRunWidget(LiveWidget):
         try:
             reply = self._card.answer(message)
         except Exception as error:  # noqa: BLE001 - the view shows it
-            reply = messages.error(request, f"{type(error).__name__}: {error}")
+            reply = messages.error(request, error)
         if "part" in message:
             reply["part"] = str(message["part"])
         self.send({**reply, "id": request})

@@ -353,7 +353,7 @@ def stored_value(point: Call, value: object, *, of_agent: bool) -> JsonValue:
     if point.kind == "sleep":
         raise UsageError(f"Call {point.position} is a sleep, which has no value. Omit the value to sleep again.")
     if isinstance(record, Question):
-        fault = schemas.validation_error(value, record.schema_)
+        fault = schemas.answer_error(value, record.schema_)
         if fault:
             raise UsageError(f"Invalid answer to question {point.name!r}: {fault}")
     if isinstance(record, InputPlaced):

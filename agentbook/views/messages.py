@@ -8,11 +8,14 @@ from typing import Any
 
 from pydantic import JsonValue
 
+from agentbook.base.errors import AgentbookError
+
 Message = dict[str, JsonValue]
 
 
-def error(request: str, message: str) -> Message:
-    """Return the reply to a request that has failed."""
+def error(request: str, cause: str | BaseException) -> Message:
+    """Return the reply to a request that has failed. Only an unexpected error is named by its class."""
+    message = str(cause) if isinstance(cause, str | AgentbookError) else f"{type(cause).__name__}: {cause}"
     return {"type": "error", "id": request, "message": message}
 
 

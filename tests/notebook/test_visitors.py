@@ -206,6 +206,6 @@ def test_the_author_can_allow_the_other_controls(visitor):
     settings = "book.settings.replace(visitor_right='run')"
     assert visitor.execute(f"import dataclasses\nother = agentbook.open(settings={settings})").errors == []
     card = visitor.execute("run = other.start(greeter, 'hi')\nrun.wait()\nrun").chat
-    assert "run" in ask(visitor, card, type="fork", position="", value='"edited"', request="one")
+    assert "run" in ask(visitor, card, type="fork", position="", value="edited", request="one")
     assert "Invalid message type" in ask(visitor, card, type="unclassified")["message"]
     visitor.execute("other.close()")

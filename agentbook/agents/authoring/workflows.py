@@ -117,18 +117,31 @@ class WorkflowFunction(Declared):
     def made_of(self) -> dict[str, object]:
         return {"name": ["workflow", self.name], "code": self.function}
 
-    def input_from_json(self, data: JsonValue) -> object:
-        """Convert JSON to the annotated type of the workflow's input, if pydantic supports that type.
-
-        Raises `InvalidInput` if validation fails, or is non-deterministic and would make `start` non-idempotent.
-        """
+    def _input_adapter(self) -> TypeAdapter[object] | None:
         try:
             # Resolve only this annotation: the context's type may be imported only under TYPE_CHECKING.
             annotation = list(signature_of(self.function).parameters.values())[1].annotation
             names = getattr(inspect.unwrap(self.function), "__globals__", {})
             hints = get_type_hints(SimpleNamespace(__annotations__={"input": annotation}), names, include_extras=True)
-            adapter = TypeAdapter[object](hints["input"])
+            return TypeAdapter[object](hints["input"])
         except (IndexError, NameError, PydanticUserError):
+            return None
+
+    def input_schema(self) -> JsonValue:
+        """Return the JSON Schema of the workflow's input, or None if its annotation has none."""
+        adapter = self._input_adapter()
+        try:
+            return None if adapter is None else adapter.json_schema()
+        except PydanticUserError:
+            return None
+
+    def input_from_json(self, data: JsonValue) -> object:
+        """Convert JSON to the annotated type of the workflow's input, if pydantic supports that type.
+
+        Raises `InvalidInput` if validation fails, or is non-deterministic and would make `start` non-idempotent.
+        """
+        adapter = self._input_adapter()
+        if adapter is None:
             return data
         try:
             value = validate_typed(adapter, data)

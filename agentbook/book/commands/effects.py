@@ -21,7 +21,7 @@ from agentbook.durable.journal.records import Resolution, timestamp
 from agentbook.durable.journal.resolutions import StatedOutcome, check_age
 from agentbook.durable.journal.unknown_outcomes import Start, permitted_outcomes
 from agentbook.durable.runs import storage
-from agentbook.durable.runs.call_knowledge import Knowledge, find_by_key, knowledge_of
+from agentbook.durable.runs.call_knowledge import Knowledge, StoredCall, find_by_key, knowledge_of
 from agentbook.durable.runs.copied_calls import resolve_copies, runs_with_copies
 from agentbook.durable.runs.halted_duplicates import resume_duplicates_of
 from agentbook.durable.runs.pending import list_pending
@@ -205,6 +205,12 @@ async def _way_out(connection: Connection, state: KeyState, key: str | None) -> 
     if await _is_rolling_back(connection, state):
         return f"agentbook effects release {word} (or let run {state.root} finish its rollback)"
     return f"agentbook cancel {state.root} (or let that run finish)"
+
+
+async def owner_of(connection: Connection, key: str) -> StoredCall | None:
+    """Return the call that holds an effect key, if there is one."""
+    state = await _read_for_user(connection, await _token_of(connection, key))
+    return state and state.intent and await find_by_key(connection, call_key(state.intent))
 
 
 async def _knowledge_of_owner(connection: Connection, state: KeyState) -> Knowledge:

@@ -13,7 +13,8 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_valida
 from pydantic_core import PydanticCustomError
 
 from agentbook.base.errors import ConfigError, UsageError
-from agentbook.book.commands.typed_answers import TypedText, json_or_text, typed_result
+from agentbook.base.typed_values import read_limit, read_value
+from agentbook.book.commands.typed_answers import TypedText
 from agentbook.durable.runs.budgets import Budget
 from agentbook.durable.runs.pending_items import WaitingKind
 from agentbook.reuse.forks import ForkChange
@@ -36,7 +37,7 @@ class Options(BaseModel):
     def parse(cls, values: object) -> Self:
         """Validate options, which may be numbers written as strings. Raises `ConfigError`."""
         try:
-            return cls.model_validate(values, strict=False)
+            return cls.model_validate(cls._with_numbers_read(values), strict=False)
         except ValidationError as error:
             fault = error.errors()[0]
         name = ".".join(map(str, fault["loc"])) or "request"
@@ -46,6 +47,24 @@ class Options(BaseModel):
             raise MalformedOptions(f"Missing option: {name}.")
         kind = ConfigError if fault["type"] == "literal_error" else MalformedOptions
         raise kind(f"Invalid {name} {fault['input']!r:.40}: {fault['msg'].removeprefix('Input ')}.")
+
+    @classmethod
+    def numbers(cls) -> list[str]:
+        return [name for name, field in cls.model_fields.items() if field.annotation == float | None]
+
+    @classmethod
+    def _with_numbers_read(cls, values: object) -> object:
+        if not isinstance(values, dict):
+            return values
+        read = dict(cast("dict[str, object]", values))
+        for name in cls.numbers():
+            text = read.get(name)
+            if isinstance(text, str):
+                try:
+                    read[name] = read_limit(text, name)
+                except UsageError as error:
+                    raise MalformedOptions(str(error)) from None
+        return read
 
     @classmethod
     def among(cls, values: Mapping[str, object]) -> Self:
@@ -116,7 +135,11 @@ class TypedFork(Options):
         pretend = parse_pretend(self.pretend)
         at = None if self.at is None else TypedText(self.at).call
         budget = None if self.max_cost is None else Budget(max_cost=self.max_cost)
-        values = _parsed(self, "value", "input")
+        values: dict[str, Any] = {}  # one that was not typed is left out, because null is a value
+        if self.value is not None:
+            values["value"] = read_value(self.value)
+        if self.input is not None:
+            values["input"] = read_value(self.input, name="input", in_words=True)
         return ForkChange(self.id, at, code=code, live=self.live or (), pretend=pretend, budget=budget, **values)
 
 
@@ -127,7 +150,7 @@ def parse_pretend(items: list[str] | None) -> dict[str, object]:
         name, has_value, text = item.partition("=")
         if not has_value:
             raise UsageError(f"Invalid --pretend {item!r}: expected NAME=VALUE.")
-        pretend[name] = json_or_text(text)
+        pretend[name] = read_value(text, name=f"result of {name}")
     return pretend
 
 
@@ -142,7 +165,7 @@ class TypedOutcome(Options):
     min_age: float | None = _option("Refuse if the call is younger than this, in seconds.", "SECONDS")
 
     def keywords(self) -> dict[str, Any]:
-        return self.model_dump(exclude={"value"}) | _parsed(self, "value")
+        return self.model_dump(exclude={"value"}) | _result(self.value)
 
 
 class TypedApproval(Options):
@@ -154,10 +177,14 @@ class TypedApproval(Options):
     by: str | None = _option("Who decided, if that is not you.", "NAME")
 
     def keywords(self) -> dict[str, Any]:
-        return {"by": self.by, "for_run": self.for_run} | _parsed(self, "arguments", "value")
+        arguments = None if self.arguments is None else read_arguments(self.arguments)
+        return {"by": self.by, "for_run": self.for_run, "arguments": arguments} | _result(self.value)
 
 
-def _parsed(options: Options, *names: str) -> dict[str, Any]:
-    """Read each of these options as JSON or a string. One that was not typed is left out, because null is a value."""
-    texts = {name: getattr(options, name) for name in names}
-    return {name: typed_result(text) for name, text in texts.items() if text is not None}
+def read_arguments(text: str) -> object:
+    """Read the arguments that an approval changes. The approval checks them against the tool's schema."""
+    return read_value(text, {"type": "object"}, name="arguments")
+
+
+def _result(text: str | None) -> dict[str, Any]:
+    return {} if text is None else {"value": TypedText(text)}

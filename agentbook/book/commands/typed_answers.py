@@ -1,4 +1,4 @@
-"""User input to a run: parsing of typed answers, and the `Input` handle."""
+"""User input to a run: a typed value, and the `Input` handle."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import asyncio
 import getpass
 import os
 from dataclasses import dataclass
-from json import loads
+
+from pydantic import JsonValue
 
 from agentbook.base import codec
-from agentbook.base.errors import UsageError
+from agentbook.base.codec import schemas
 from agentbook.base.notices import one_message
+from agentbook.base.typed_values import MistypedValue, read_value
 from agentbook.book.runtime.core import Core
 from agentbook.durable.runs import inputs
 from agentbook.durable.runs.inputs import StoredInput
@@ -22,9 +24,20 @@ NOT_GIVEN: object = object()
 
 @dataclass(frozen=True, slots=True)
 class TypedText:
-    """An answer as the user typed it. The question's schema decides whether it is JSON or a string."""
+    """An answer or a result as the user typed it. The command reads it once it knows the expected type.
+
+    Attributes:
+        keeps_quotes: as for `read_value`.
+    """
 
     text: str
+    keeps_quotes: bool = False
+
+    def as_answer(self, schema: JsonValue) -> JsonValue:
+        return read_value(self.text, schema, name="answer", keeps_quotes=self.keeps_quotes, in_words=True)
+
+    def as_result(self, schema: JsonValue) -> JsonValue:
+        return read_value(self.text, schema, name="result")
 
     @property
     def call(self) -> int | str:
@@ -33,19 +46,16 @@ class TypedText:
         return int(self.text) if is_index else self.text
 
 
-def json_or_text(value: str) -> object:
-    try:
-        return loads(value)
-    except (ValueError, RecursionError):
-        return value
+@dataclass(frozen=True, slots=True)
+class _NoResult(TypedText):
+    def as_result(self, schema: JsonValue) -> JsonValue:
+        if schemas.answer_error(None, schema or {}):
+            raise MistypedValue(f"The step's result is missing. Type {schemas.described(schema)}.")
+        return None
 
 
-def typed_result(text: str) -> object:
-    """Read a call's result as `json_or_text` does. A result is final, so a mistyped object raises `UsageError`."""
-    value = json_or_text(text)
-    if value is text and text.lstrip().startswith("{"):
-        raise UsageError(f'Invalid JSON {text!r:.80}. Write an object as {{"id": 7}}, or a string in double quotes.')
-    return value
+NO_RESULT = _NoResult("")
+"""The result of a call whose box is left empty: None, if the step may return that."""
 
 
 def current_user() -> str:
@@ -66,7 +76,7 @@ class Input:
         content: the message.
         by: the sender; None for the run's owner.
         state: ``queued``, ``reserved``, ``placed``, ``done``, ``withdrawn``, ``unanswered`` (the run ended before or
-            during the turn that read it), ``closed`` (its question timed out) or ``refused`` (an invalid early answer).
+            during the turn that read it), ``closed`` (its question timed out) or ``refused`` (an invalid answer).
         iteration: the turn that read it, or None.
         position: the position in that turn of the call that read it, or None.
     """

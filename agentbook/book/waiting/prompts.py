@@ -13,7 +13,8 @@ from typing import Literal, NamedTuple
 from agentbook.base.errors import AgentbookError, OperationRejected, UsageError
 from agentbook.base.notices import PREFIX, notify, one_message, redacted
 from agentbook.book.commands import operations
-from agentbook.book.commands.typed_answers import TypedText, current_user, json_or_text, typed_result
+from agentbook.book.commands.options import read_arguments
+from agentbook.book.commands.typed_answers import TypedText, current_user
 from agentbook.book.reading.interventions import for_user
 from agentbook.book.reading.outcome import summary, until
 from agentbook.book.runtime.core import Core
@@ -75,15 +76,15 @@ async def ask_user(core: Core, run: str, question: str, front_end: Terminal | Ke
 async def ask_while_waiting(core: Core, run: str, front_end: Terminal | KernelCell, find_card: FindCard | None) -> None:
     """Like `ask_user`, for each question of a run that a worker executes, unless its card can take the answer."""
     be_patient()
-    asked: set[str] = set()
+    asked: set[tuple[str, str]] = set()  # a question is asked again if its answer is refused late
     heard = asyncio.Event()
     with _logging_errors(run), suppress(AgentbookError):  # the wait itself raises it
         card = find_card(heard) if find_card else None
         while True:
             await asyncio.sleep(_POLL_SECONDS)
             seen = await until(core.connection, run, lambda now: bool(asked_by(now)))
-            items = [item for item in await _questions(core, seen) if item.subject not in asked]
-            asked.update(item.subject for item in items)
+            items = [item for item in await _questions(core, seen) if (item.subject, item.cause) not in asked]
+            asked.update((item.subject, item.cause) for item in items)
             if items and card:
                 with suppress(TimeoutError):
                     await asyncio.wait_for(heard.wait(), _CARD_SECONDS)
@@ -213,7 +214,7 @@ async def submit_line(core: Core, item: Waiting, line: str) -> bool:
     if not line:
         return False
     if item.kind == "question":
-        await operations.answer(core, item.run, item.subject, TypedText(line))
+        await operations.answer(core, item.run, item.subject, TypedText(line, keeps_quotes=True))
         return True
     word, *rest = _SEPARATOR.split(line, maxsplit=1)
     argument = "".join(rest)
@@ -232,9 +233,9 @@ async def submit_line(core: Core, item: Waiting, line: str) -> bool:
         case "deny":
             await decide(False, reason=argument or None)
         case "edit_arguments":
-            await decide(True, arguments=json_or_text(argument) or argument)
+            await decide(True, arguments=read_arguments(argument) or argument)
         case "pretend":
-            await decide(True, value=typed_result(argument))
+            await decide(True, value=TypedText(argument))
         case "cancel":
             await operations.cancel(core, item.run, by=current_user())
         case _:

@@ -78,9 +78,9 @@ def with_changes(function: Callable[..., object], arguments: Arguments, changes:
     if unknown:
         raise InvalidInput(f"The approved argument {min(unknown)!r} is no longer a parameter. The call did not start.")
     bound = signature_of(function).bind_partial(*arguments[0], **arguments[1])
+    changed = TypeAdapter[object](make_dataclass("Arguments", [(name, types[name]) for name in changes]))
     try:
-        for name, value in changes.items():
-            bound.arguments[name] = TypeAdapter[object](types[name]).validate_python(value)
+        bound.arguments.update(vars(changed.validate_python(changes)))
     except ValidationError as error:
         raise InvalidInput(f"The approved arguments are invalid, so the call did not start: {error}") from error
     return bound.args, bound.kwargs

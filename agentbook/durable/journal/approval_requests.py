@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache
 from typing import Literal, NamedTuple, cast
 
@@ -44,8 +44,16 @@ _LINE = 200
 _LABEL = 300
 
 
+CheckEdit = Callable[[Mapping[str, JsonValue]], object]
+"""Takes the arguments that an approval changes, and raises if their types refuse them."""
+
+
 class CallToApprove(NamedTuple):
-    """A call, and why it asks for an approval. The fields are as in `Question`, and `input` is serialized."""
+    """A call, and why it asks for an approval. The fields are as in `Question`, and `input` is serialized.
+
+    Attributes:
+        check_edit: not recorded. None if only `parameters` is known of the arguments' types.
+    """
 
     tool: str
     input: JsonValue
@@ -56,6 +64,8 @@ class CallToApprove(NamedTuple):
     digest: str | None = None
     reasons: tuple[ApprovalReason, ...] = ()
     may_replace: tuple[str, ...] | None = None
+    returns: JsonValue = None
+    check_edit: CheckEdit | None = None
 
     def as_restart(self) -> CallToApprove:
         """Return the restart approval of this call, which has been interrupted."""
@@ -70,6 +80,7 @@ class CallToApprove(NamedTuple):
             "unsafe": self.unsafe,
             "yes_or_no": self.yes_or_no,
             "digest": self.digest,
+            "returns": self.returns,
             "code_tool": self.runs_code and self.tool,
             "held": self.runs_code and outranks_permission(self.reasons),
         }

@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Callable
 from functools import partial
@@ -39,6 +40,10 @@ from agentbook.durable.runs.pending_items import Waiting
 from agentbook.durable.runs.snapshots import RunSnapshot
 from agentbook.jetstream.client.connection import Connection
 
+CHECK_SECONDS = 5.0
+"""How long the sender of an answer waits for the verdict of its type."""
+
+_CHECK_INTERVAL = 0.02
 _YES_OR_NO = "it has started before, or is not a journaled tool call or step."
 _AMENDMENTS = {
     "for_run": ("approve_for_run", "only a tool that runs code can be allowed for the rest of the run."),
@@ -263,13 +268,51 @@ async def _check_answer(
     if amendment is not None:
         _check_amendment(approval_item(run, key_of_approval(question) or question, asked, {}), amendment, redactor)
         return
-    fault = schemas.validation_error(value, asked.schema_)
+    fault = schemas.answer_error(value, asked.schema_)
     if fault:
-        message = f"Invalid answer to question {question!r} of run {run.run}: {fault}"
-        schema = schemas.described(asked.schema_)
-        if schema:
-            message += f". Expected: {schema}"
-        raise OperationRejected(message, "wrong_answer")
+        raise _invalid(run.run, question, schemas.with_expectation(fault, asked.schema_))
+
+
+def _invalid(run: str, question: str, why: str) -> OperationRejected:
+    if key_of_approval(question) is not None:
+        return OperationRejected(f"Cannot approve this call with these arguments: {why}", "wrong_answer")
+    return OperationRejected(f"Invalid answer to question {question!r} of run {run}: {why}", "wrong_answer")
+
+
+async def recorded_question(connection: Connection, run: str, question: str) -> Question | None:
+    """Return the record of the question that `answer` would answer, if the run has asked it."""
+    snapshot = (await storage.require(connection, root_of(run))).snapshot
+    id_ = await find_question_id(connection, snapshot, subject_of(question, snapshot.run))
+    return (await storage.facts_asking(connection, snapshot, id_)).questions.get(id_)
+
+
+async def is_accepted(connection: Connection, sent: StoredInput, *, edits: bool) -> bool:
+    """Wait briefly for the run's code to check an answer, if its type may refuse it. `edits`: it changes arguments.
+
+    Returns:
+        False if no process has checked it yet. If one refuses it later, the question is listed again with the reason.
+
+    Raises:
+        OperationRejected: the type has refused it.
+    """
+    id_ = sent.request_id.removeprefix(inputs.ANSWER)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(CHECK_SECONDS):
+            while True:
+                snapshot = (await storage.require(connection, sent.run)).snapshot
+                facts = await storage.facts_asking(connection, snapshot, id_)
+                asked = facts.questions.get(id_)
+                current = await inputs.get(connection, sent.run, sent.step, sent.request_id)
+                if current is not None and current.is_refused_answer and current.order == sent.order:
+                    raise _invalid(sent.run, id_, f"{current.refusal}.")
+                if current is not None and current.order != sent.order:
+                    raise _invalid(sent.run, id_, "its type has refused it.")
+                if asked is None or not (asked.checked or edits) or id_ in facts.answers:
+                    return True
+                if snapshot.ended or snapshot.status == "halted":
+                    return False
+                await asyncio.sleep(_CHECK_INTERVAL)
+    return False
 
 
 def _not_asked(run: str, question: str, open_ids: list[str]) -> NotFound:
@@ -306,7 +349,7 @@ def _arguments_error(changes: dict[str, JsonValue], item: Waiting, redactor: Red
         return f"cannot change {describe_unlisted(unlisted)}."
     if redactor.value(changes) != changes:
         return "an argument contains a secret, which cannot be stored. Let the tool read the secret itself."
-    fault = schemas.validation_error(changes, {**schema, "required": []})
+    fault = schemas.answer_error(changes, {**schema, "required": []})
     if fault:
         return f"invalid argument {fault}."
     return ""
@@ -441,8 +484,17 @@ class AnswersFromInputs:
         if stored is None or stored.is_void or stored.state == "closed":
             return None
         if stored.state == "queued":
-            await inputs.move(self._connection, stored, state="placed")
-        return SubmittedAnswer(await inputs.content_of(self._connection, stored), stored.by, stored.reason)
+            stored = await inputs.move(self._connection, stored, state="placed") or stored
+        content = await inputs.content_of(self._connection, stored)
+        return SubmittedAnswer(content, stored.by, stored.reason, refuse=partial(self._refuse, stored))
+
+    async def _refuse(self, stored: StoredInput, reason: str) -> None:
+        """Make an answer void, unless it has changed meanwhile. The next early answer then takes its place."""
+        await early_answers.refuse_original(self._connection, stored, reason)
+        await inputs.move(self._connection, stored, state="refused", refusal=reason)
+        question = self._question(stored.request_id.removeprefix(inputs.ANSWER))
+        if question is not None and stored.link is not None:
+            await self.deliver_early(question)
 
     async def deliver_early(self, question: Question) -> None:
         await early_answers.deliver(self._connection, self._run, self._step, question)

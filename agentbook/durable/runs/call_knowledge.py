@@ -10,6 +10,8 @@ import re
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from pydantic import JsonValue
+
 from agentbook.base.errors import ConfigError, OperationRejected
 from agentbook.base.halt_messages import Known
 from agentbook.base.ids import check_any_run_id, root_of, run_of, subject_of
@@ -18,7 +20,7 @@ from agentbook.durable.journal import effect_ledger
 from agentbook.durable.journal.fold import Fold, PastCall
 from agentbook.durable.journal.idempotency_keys import sent_key
 from agentbook.durable.journal.reader import read_journal
-from agentbook.durable.journal.records import Claim, Pause
+from agentbook.durable.journal.records import Claim, Pause, StepAttempt
 from agentbook.durable.journal.unknown_outcomes import (
     Call,
     Halted,
@@ -104,6 +106,12 @@ async def find_call(connection: Connection, run: str, subject: str) -> StoredCal
 
 async def find_by_key(connection: Connection, key: str) -> StoredCall | None:
     return await find_call(connection, run_of(key), key)
+
+
+def result_schema_of(found: StoredCall | None) -> JsonValue:
+    """Return what is recorded of a call's return type. A model reads the result of a tool, so that has none."""
+    start = found and start_of(found.call)
+    return start.returns if isinstance(start, StepAttempt) else None
 
 
 async def knowledge_of(connection: Connection, found: StoredCall | None) -> Knowledge:

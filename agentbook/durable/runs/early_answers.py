@@ -26,10 +26,11 @@ async def deliver(connection: Connection, run: str, step: str, question: Questio
             await _hand_over(connection, oldest)
             continue
         is_late = question.until is not None and question.until < oldest.at
-        if is_late or await inputs.get(connection, run, step, f"{inputs.ANSWER}{question.id}") is not None:
+        answer = await inputs.get(connection, run, step, f"{inputs.ANSWER}{question.id}")
+        if is_late or (answer is not None and not answer.is_refused_answer):
             return
         value = codec.shown(await inputs.content_of(connection, oldest))
-        fault = schemas.validation_error(value, question.schema_)
+        fault = schemas.answer_error(value, question.schema_)
         if fault:
             await inputs.move(connection, oldest, state="refused", refusal=fault)
         else:
@@ -56,6 +57,14 @@ async def deliver_if_asked(connection: Connection, early: StoredInput) -> None:
     for question in list(facts.questions.values()):
         if facts.is_open(question.id) and early.question in (question.id, question.asked):
             await deliver(connection, early.run, early.step, question)
+
+
+async def refuse_original(connection: Connection, copy: StoredInput, reason: str) -> None:
+    """Refuse the early answer of which an answer is the copy, if there is one."""
+    while copy.link is not None:
+        early = await inputs.get(connection, copy.run, copy.step, copy.link)
+        if early is None or early.settled or await inputs.move(connection, early, state="refused", refusal=reason):
+            return
 
 
 async def _hand_over(connection: Connection, reserved: StoredInput) -> None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from agentbook.base.clock import LONGEST_WAIT
 from agentbook.base.errors import ConfigError
+from agentbook.base.typed_values import MistypedValue, read_limit
 from agentbook.durable.runs.budgets import BUDGET_BOUNDS
 
 LONGEST_SECONDS = LONGEST_WAIT.total_seconds()
@@ -57,7 +58,9 @@ def bounds_in(options: Mapping[str, object]) -> dict[str, float]:
         if value is None:
             continue
         try:
-            limit = float(str(value))
+            limit = read_limit(value, name) if isinstance(value, str) else float(str(value))
+        except MistypedValue as error:
+            raise ConfigError(str(error)) from None
         except ValueError:
             raise ConfigError(f"Invalid {name} {value!r:.40}: expected a positive number.") from None
         if not limit > 0:

@@ -140,7 +140,7 @@ class Waiting:
         input: the arguments of the halted call, or of the call to approve.
         parameters: JSON Schema of the arguments that an approval may change; None if it may change none.
         key: the idempotency key that the halted call passed to other services.
-        cause: the reason for the halt.
+        cause: the reason for the halt. For a question or an approval, why its last answer was refused, or "".
         known: for a halted call, as in `ResumeHalt`.
         error: the exception and its location, if the run's own code raised one.
         problem: for such an exception, the `cause` without the commands with which to continue. Otherwise "".
@@ -290,8 +290,8 @@ class Waiting:
             lines += [f"Call {call.label}: {call.restriction}" for call in self.unknown if call.restriction]
             if self.earlier is not None:
                 lines.append(self.earlier.remark)
-            return "\n  ".join(filter(None, [*lines, self.warning, self.hint]))
-        return self.prompt or "\n  ".join(filter(None, [self.cause, self.restriction]))
+            return "\n  ".join(filter(None, [*lines, self.cause, self.warning, self.hint]))
+        return "\n  ".join(filter(None, [self.prompt, self.cause, self.restriction]))
 
     @property
     def code_lines(self) -> list[str]:
@@ -353,8 +353,9 @@ def _for_approval(item: Waiting) -> Iterator[PermittedAnswer]:
     if may_repeat:
         yield from (deny, replace(approve, may_repeat=True))
     else:
-        # A try holds a call because the user may not expect it, so approving is no routine.
-        yield from (replace(approve, is_default=not item.held_by_try and item.earlier is None), deny)
+        # A try holds a call because the user may not expect it, and after a refused edit the user wants another one.
+        is_routine = not (item.held_by_try or item.cause) and item.earlier is None
+        yield from (replace(approve, is_default=is_routine), deny)
     if item.runs_code:
         for_run = decision("approve_for_run", "Allow for the rest of this run", "approve", "for_run=True", "--for-run")
         yield replace(for_run, may_repeat=may_repeat)

@@ -115,7 +115,7 @@ def _for_question(button: Button, schema: JsonValue) -> Iterator[Button]:
         yield replace(button, label=label, message=message, is_default=button.is_default and index == 0)
     if not choices:
         described = schemas.described(schema)
-        field = "Your answer" if described in ("", "string") else f"Your answer ({described})"
+        field = "Your answer" if described in ("", "text") else f"Your answer: {visible(described, 200)}"
         yield replace(button, form=Form(button.label, field, is_open=True))
 
 

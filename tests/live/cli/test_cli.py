@@ -347,7 +347,7 @@ def test_resolve_names_its_own_options_where_none_or_two_are_given(book, cli):
     two_turns(book)
     for options in ([], ["--error", "no", "--did-not-happen"]):
         assert "--value VALUE" in cli("resolve", "r", "r.agent.0.1", *options, code=2)
-    assert "Invalid JSON" in cli("resolve", "r", "r.agent.0.1", "--value", "{'receipt': 7}", code=2)
+    assert 'Write {"receipt": 7}' in cli("resolve", "r", "r.agent.0.1", "--value", "{'receipt': 7}", code=2)
 
 
 def test_failed_run_shows_its_error_and_location(book, cli):

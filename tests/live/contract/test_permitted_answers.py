@@ -319,7 +319,7 @@ ARGUMENTS = {"text": "9"}
 
 def by_card(run, item, answer):
     message = {**message_for(answer.name), "subject": item.subject, "since": item.since}
-    run.book.core.service.call(act, run, {**message, "text": "9", "changes": {"text": '"9"'}})
+    run.book.core.service.call(act, run, {**message, "text": "9", "changes": {"text": "9"}})
 
 
 def by_python(run, item, answer):

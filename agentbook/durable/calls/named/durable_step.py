@@ -34,6 +34,7 @@ from agentbook.base.halt_messages import DETAIL
 from agentbook.base.ids import step_key
 from agentbook.base.usage import is_auxiliary
 from agentbook.durable.calls import effect_keys, gate, mismatches
+from agentbook.durable.calls.answer_checks import result_schema
 from agentbook.durable.calls.approval_decision import decide_approval
 from agentbook.durable.calls.call_output import CallOutput
 from agentbook.durable.calls.call_path import DurableCall, FunctionResult, ms_since
@@ -435,6 +436,9 @@ class DurableStep(DurableCall[StepOutcome]):
         fields = self._intent_fields()
         if once is not None:
             fields["once"] = once
+        returns = result_schema(self.call.returns) if self.call.described is None else None
+        if returns is not None:
+            fields["returns"] = returns
         interrupted = self._facts.safe_starts.get(self.call.name)
         if interrupted and interrupted.idempotency_key:
             fields["idempotency_key"] = interrupted.idempotency_key

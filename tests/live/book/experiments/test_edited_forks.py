@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 
 import pandas as pd
 import PIL.Image
@@ -46,8 +45,7 @@ def edited(run, position, old, new, **fields):
     field = send(run, "edit", position, **fields)["field"]
     text = field["text"].replace(old, new)
     assert "base64" not in text
-    value = text if field.get("is_json") else json.dumps(text)
-    fork = run.book.get(send(run, "fork", position, value=value, **fields)["run"])
+    fork = run.book.get(send(run, "fork", position, value=text, **fields)["run"])
     fork.wait(DEADLINE)
     return fork
 

@@ -105,7 +105,7 @@ def test_show_prints_a_working_answer_command(book):
     assert run.wait() == "light blue"
 
 
-def test_cli_parses_an_answer_as_json_unless_a_string_is_expected(book):
+def test_cli_reads_an_answer_as_the_type_of_its_question(book):
     said = [("seat", '{"row": 3}', Seat(row=3)), ("pay", "true", True), ("colour", "12345", "12345")]
     for name, value, comes in said:
         run = asking(book, name, name)
@@ -113,8 +113,9 @@ def test_cli_parses_an_answer_as_json_unless_a_string_is_expected(book):
         assert run.wait() == comes
     asking(book, "pay", "wrong")
     refused = cli(book, "answer", "wrong", "pay", "maybe", code=1)
-    assert '"maybe" is not of type "boolean". Expected: boolean' in refused
-    assert '5 is not of type "boolean"' in cli(book, "answer", "wrong", "pay", "5", code=1)
+    assert refused == "Invalid answer 'maybe'. Expected yes or no."
+    cli(book, "answer", "wrong", "pay", "No")
+    assert book.get("wrong").wait() is False
 
 
 def test_answering_shows_the_next_question(book):
