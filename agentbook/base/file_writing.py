@@ -30,12 +30,13 @@ class FileKind(NamedTuple):
     """
 
     name: str
-    header: bytes | None = None
+    header: str | None = None
     is_private: bool = False
 
-    def matches(self, path: Path) -> bool:
+    def matches(self, path: Path, encoding: str = "utf-8-sig") -> bool:
         with path.open("rb") as file:
-            return self.header is not None and re.match(self.header, file.read(_HEADER_BYTES)) is not None
+            start = file.read(_HEADER_BYTES).decode(encoding, "replace").lstrip()
+        return self.header is not None and re.match(self.header, start) is not None
 
 
 @contextlib.contextmanager
@@ -77,6 +78,8 @@ def check_target(path: Path, kind: FileKind) -> os.stat_result | None:
             raise UsageError(f"Cannot write {path}: it is a link. Name the file itself, or delete the link.")
         if stat.S_ISREG(found.st_mode) and (found.st_size == 0 or kind.matches(path)):
             return found
+        if stat.S_ISREG(found.st_mode) and kind.matches(path, "utf-16"):
+            raise UsageError(f"Cannot write {path}: it is {kind.name} in UTF-16. Save it as UTF-8, or delete it.")
     raise UsageError(f"Cannot write {path}: it exists, and is not {kind.name}. Choose another name, or delete it.")
 
 

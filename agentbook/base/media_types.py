@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import codecs
 import functools
 import mimetypes
 import re
+
+from agentbook.base.text_decoding import decoded
 
 UNKNOWN_TYPE = "application/octet-stream"
 
@@ -69,27 +70,21 @@ def is_text(media_type: str) -> bool:
     return _TEXT.fullmatch(media_type) is not None
 
 
+def may_be_text(media_type: str) -> bool:
+    return is_text(media_type) or media_type == UNKNOWN_TYPE
+
+
 def is_document(media_type: str) -> bool:
     """Return True for a type that some provider reads as a document. None reads an archive, a database or a program."""
     return is_text(media_type) or _DOCUMENT.fullmatch(media_type) is not None
 
 
-def decoded_text(data: bytes) -> str | None:
-    """Decode UTF-8, or UTF-16 with a byte order mark. Return None for other data, whose encoding is unknown."""
-    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-    try:
-        text = data.decode(encoding)
-    except UnicodeDecodeError:
-        return None
-    return None if "\0" in text else text
-
-
 def fault_in(data: bytes, media_type: str) -> str | None:
     """Return why no model can read a file's content as its type, and what to do about it."""
     if is_text(media_type):
-        if decoded_text(data) is not None:
+        if decoded(data) is not None:
             return None
-        return 'it is not in UTF-8. Pass its text, as in file.data.decode("cp1252"), or save it as UTF-8'
+        return "its content is binary data, not text. Save it as text in UTF-8, or correct its extension"
     if not data:
         return "it is empty. Create or download it again"
     is_false_pdf = media_type == "application/pdf" and b"%PDF-" not in data[:1024]  # readers allow a preamble

@@ -82,7 +82,7 @@ def lines_of_text_file(notebook: Path) -> frozenset[str]:
     if notebook.suffix in ("", ".ipynb"):
         return frozenset()
     try:
-        return bare_lines(notebook.read_text("utf-8", errors="replace"))
+        return bare_lines(notebook.read_text("utf-8-sig", errors="replace"))
     except OSError:
         return frozenset()
 

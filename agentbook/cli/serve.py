@@ -130,8 +130,8 @@ def _own_token(book: Book) -> tuple[str, Path]:
     folder.prepare()
     try:
         path = folder.private_folder() / name
-        stored = read_small(path).decode("utf-8", "replace").strip()
-        own = read_small(path, secret=True).decode("utf-8", "replace").strip()
+        stored = read_small(path).decode("utf-8-sig", "replace").strip()
+        own = read_small(path, secret=True).decode("utf-8-sig", "replace").strip()
         if stored and not own:  # other users could read it
             book.core.call(tokens.revoke_one, stored)
         if book.core.call(tokens.verify, own) is None:

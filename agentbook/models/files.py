@@ -11,6 +11,8 @@ from urllib.parse import urlsplit
 from pydantic import BaseModel, ConfigDict, model_validator
 
 from agentbook.base import codec, media_types
+from agentbook.base.text_decoding import decoded
+from agentbook.durable.journal.error_locations import warn
 from agentbook.models.messages import PYDANTIC_AI, AssistantMessage, Image, data_url, image_type
 
 _REMOTE_URL = re.compile(r"(https?|gs|s3)://")
@@ -21,7 +23,7 @@ class File(BaseModel):
     """A PDF, another document, audio or video in a prompt or a tool result.
 
     The journal stores the URL, and a file that is read from disk is embedded in a data URL. A model receives a text
-    file in UTF-8 as text, and a picture as an `Image`.
+    file as text, and a picture as an `Image`.
 
     Attributes:
         url: ``https://…``, a bucket's ``gs://…`` or ``s3://…``, or ``data:application/pdf;base64,…``.
@@ -62,12 +64,15 @@ class File(BaseModel):
     def read(cls, path: str | Path) -> File:
         """Load a file. Its first bytes decide its type if they are a known signature, and otherwise its extension.
 
+        A text file that is not in Unicode causes an `AgentbookWarning`, which names the encoding that a model reads.
+
         Raises:
             OSError: The file cannot be read.
         """
         path = Path(path)
         data = path.read_bytes()
         kind = media_types.type_of_data(data) or media_types.type_of_name(path.name) or media_types.UNKNOWN_TYPE
+        warn_of_guess(path.name, data, kind)
         return cls(url=data_url(kind, data), name=path.name)
 
     @property
@@ -95,6 +100,13 @@ class File(BaseModel):
 
 Attachment = Image | File
 """What a model receives beside the text of a message."""
+
+
+def warn_of_guess(name: str, data: bytes, media_type: str) -> None:
+    """Tell the user if a model will read data as text in a guessed encoding."""
+    found = decoded(data) if media_types.may_be_text(media_type) else None
+    if found is not None and found.guess:
+        warn(f"{name} is not UTF-8. A model reads it as {found.guess}, which is a guess. To be sure, save it as UTF-8.")
 
 
 def attachments_in(reply: AssistantMessage) -> list[Attachment]:

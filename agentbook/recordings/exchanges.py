@@ -20,6 +20,7 @@ from agentbook.base import codec, system
 from agentbook.base.errors import AgentbookError, JournalError
 from agentbook.base.file_writing import FileKind, append_line, check_target, user_file
 from agentbook.base.ids import other_format, root_of, this_version
+from agentbook.base.text_decoding import json_lines
 from agentbook.book import LoadedRun, Run
 from agentbook.book.run import as_loaded
 from agentbook.durable.journal.error_locations import warn
@@ -33,7 +34,7 @@ from agentbook.models.model import BlockCall
 
 VERSION = 1
 _HEADER = "agentbook recording"
-RECORDING = FileKind("a recording", rb'\{\s*"agentbook recording"')
+RECORDING = FileKind("a recording", r'\{\s*"agentbook recording"')
 _writing = threading.Lock()
 
 Json = dict[str, JsonValue]
@@ -157,16 +158,19 @@ class RecordingFile:
 
 def read(path: Path) -> list[AnyExchange]:
     found: list[AnyExchange] = []
-    for number, text in enumerate(path.read_bytes().splitlines(), start=1):
+    for index, (number, text) in enumerate(json_lines(path)):
         try:
             line = cast("Json", from_json(text))
-            if number == 1:
+            if index == 0:
                 if line[_HEADER] != VERSION:
                     raise other_format(str(path), line[_HEADER], line.get("writer"), readable=VERSION)
                 continue
             found.append(_block_exchange(line, found) if "outcome" in line else _exchange(line, found))
         except (ValueError, KeyError, TypeError, IndexError, AttributeError, ValidationError):
-            raise JournalError(f"{path}, line {number}: the file is not a recording, or is corrupt.") from None
+            raise JournalError(
+                f"{path}, line {number}: the file is not a recording, or is corrupt. Each line must be one JSON "
+                "object, as agentbook has written it. Restore the file, or delete it and record again."
+            ) from None
     return found
 
 

@@ -32,7 +32,7 @@ from agentbook.views.widget_sources import module
 EVERY_RECORD = 750
 """Up to this many records, the slider stops at each. The file lists all rows of a stop's table, on all its pages."""
 
-EXPORTED_PAGE = FileKind("an exported page", rb'(?s).*<meta name="generator" content="agentbook">', is_private=True)
+EXPORTED_PAGE = FileKind("an exported page", r'(?s).*<meta name="generator" content="agentbook">', is_private=True)
 
 _FEWEST_STOPS = 20
 _AROUND_TAKEOVER = 5  # records on each side

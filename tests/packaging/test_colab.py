@@ -34,7 +34,7 @@ def colab(tmp_path_factory):
     before = installed(venv)
     kernel = Kernel(folder, python).start()
     try:
-        kernel.execute(f"import sys; sys.path.remove({str(ROOT)!r})")
+        kernel.execute(f"import chardet, sys; sys.path.remove({str(ROOT)!r})")
         kernel.execute(f"%pip install {' '.join(quickly)} '{build(ROOT, 'wheel', folder / 'dist')}[notebook]'")
         kernel.execute("%load_ext agentbook")
         yield kernel, before, installed(venv)
@@ -43,10 +43,10 @@ def colab(tmp_path_factory):
         embedded.down(Settings(dir=folder / "store"), force=True)
 
 
-def test_pip_install_changes_nothing_that_colab_brings_and_adds_no_front_end(colab):
+def test_pip_install_replaces_only_colabs_chardet_and_adds_no_front_end(colab):
     _, before, after = colab
     added = {each.partition("-")[0] for each in after - before}
-    assert before - after == set()
+    assert before - after == {"chardet-5.2.0"}
     assert "agentbook" in added
     assert "jupyterlab" not in added
 
@@ -61,6 +61,12 @@ def test_a_notebook_runs_without_a_restart_and_its_widgets_answer(colab):
         widgets += [each["data"][WIDGET]["model_id"] for each in cell.displays if WIDGET in each["data"]]
     kernel.send(widgets[0], {"type": "snapshot", "id": "view"})
     assert kernel.until(lambda: [each for each in kernel.told(widgets[0]) if each["type"] == "snapshot"])
+
+
+def test_reading_bytes_as_text_asks_for_a_restart(colab):
+    kernel, _, _ = colab
+    cell = kernel.execute("from agentbook.base.text_decoding import decoded; decoded(b'text')")
+    assert "Restart the kernel" in kernel.reply(cell.message, 0)["evalue"]
 
 
 def test_the_tab_key_completes_our_magics(colab):

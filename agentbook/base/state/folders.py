@@ -96,7 +96,9 @@ def _is_book(path: Path) -> bool:
     if {"identity.json", "jetstream"} <= names:
         return True
     ignored = path / ".gitignore"
-    return bool(names & {"token", "keys"}) and ignored.is_file() and ignored.read_bytes() == b"*\n"
+    if not names & {"token", "keys"} or not ignored.is_file():
+        return False
+    return ignored.read_text("utf-8-sig", "replace").split() == ["*"]
 
 
 def is_storable_file(path: Path) -> bool:

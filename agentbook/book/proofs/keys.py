@@ -21,6 +21,7 @@ from agentbook.base.errors import ConfigError, InvalidProof, ServerError
 from agentbook.base.file_writing import FileKind, user_file
 from agentbook.base.notices import notify
 from agentbook.base.settings import Settings
+from agentbook.base.text_decoding import utf8_text
 from agentbook.book.proofs.tlog import from_base64, to_base64
 from agentbook.jetstream.server.folder import Folder, ignore_in_git, read_small
 
@@ -101,6 +102,11 @@ def _parse_key(text: str) -> PublicKey | PrivateKey | None:
     return key
 
 
+def _entries(text: str) -> list[str]:
+    """Split a list of keys. One that was read from a file, as with ``$(cat FILE)``, may have its byte order mark."""
+    return text.replace("\ufeff", " ").split()
+
+
 def _public(key: PublicKey | PrivateKey) -> PublicKey:
     return key.public if isinstance(key, PrivateKey) else key
 
@@ -112,7 +118,7 @@ def public_keys(texts: str | Iterable[str]) -> list[PublicKey]:
         joined = texts if isinstance(texts, str) else " ".join(texts)
     except TypeError:
         raise ConfigError(f"Invalid public key of type {type(texts).__name__}: expected the key as text.") from None
-    for text in joined.split():
+    for text in _entries(joined):
         key = _parse_key(text)
         if not isinstance(key, PublicKey):
             problem = "This is a private key. Keep it secret" if _PRIVATE in text else "Invalid public key"
@@ -178,7 +184,7 @@ class Keyring(NamedTuple):
         trusted: list[PublicKey] = []
         exposed = None
         for source in sources:
-            for text in source.text.split():
+            for text in _entries(source.text):
                 key = _parse_key(text)
                 if key is None:
                     raise ConfigError(f"Invalid key in {source.name}: expected {_PRIVATE}NAME+ID+KEY or NAME+ID+KEY.")
@@ -210,8 +216,8 @@ def _read_files(settings: Settings) -> list[_Source]:
         folder.check_entry(_folder(settings))
         for file in files:
             is_exposed = folder.is_exposed(folder.check_entry(file))
-            text = read_small(file).decode("utf-8", "replace")
-            if not text:
+            text = utf8_text(read_small(file), f"The key file {file}")
+            if not text.strip():
                 raise ConfigError(f"The key file {file} is empty or unreadable. Restore it, or remove it.")
             sources.append(_Source(str(file), text, is_exposed))
     except ServerError as error:

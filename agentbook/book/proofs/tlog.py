@@ -116,8 +116,13 @@ class InclusionProof(NamedTuple):
         text = data.decode(errors="replace")
         if text.startswith("\ufeff") or text.encode() != data:
             raise ValueError("it is not UTF-8 without a byte order mark. Copy the original as a binary file")
-        if text.startswith(HEADER.replace("\n", "\r\n")):
-            raise ValueError("its line endings were changed to CRLF")
+        if "\r" in text:
+            raise ValueError("its line endings were changed to CRLF or CR. Copy the original as a binary file")
+        if text.lstrip().startswith(HEADER[:-1]) and text != f"{text.strip()}\n":
+            raise ValueError(
+                "it is truncated, or an editor has changed the white space around it. It must start with its header, "
+                "and end with exactly one line break"
+            )
         if not text.startswith(HEADER):
             raise ValueError(f"it lacks the header {HEADER[:-1]}")
         match = _PROOF.match(text)

@@ -27,7 +27,7 @@ MAX_BYTES = 32 * 2**20
 """The size limit of a proof file. Statements are limited to half of this, to leave room for base64 encoding."""
 
 _SHOWN = 1000
-_PROOF = FileKind("a proof", re.escape(HEADER.encode()))
+_PROOF = FileKind("a proof", re.escape(HEADER.rstrip()))
 
 Arguments = Sequence[object] | Mapping[str, object]
 

@@ -22,6 +22,7 @@ from agentbook.base.file_writing import FileKind
 from agentbook.base.ids import FORMAT_VERSION, check_any_run_id, other_format, this_version
 from agentbook.base.optional_libraries import require_pandas
 from agentbook.base.state.values import Objects, StoredValue, Values, parts_of
+from agentbook.base.text_decoding import json_lines
 from agentbook.book.reading.live_display import LiveDisplay
 from agentbook.book.reading.outcome import RunInfo, info_of
 from agentbook.book.reading.recorded_state import RecordedState
@@ -54,7 +55,7 @@ if TYPE_CHECKING:
 
 Json = dict[str, object]
 
-EXPORTED_RUN = FileKind("an exported run", rb'\{"agentbook":\d+,"run":', is_private=True)
+EXPORTED_RUN = FileKind("an exported run", r'\{"agentbook":\d+,"run":', is_private=True)
 
 COLUMNS = (
     "seq",
@@ -509,21 +510,21 @@ def loaded(tree: Sequence[Whole]) -> LoadedRun:
 
 
 def _lines(path: Path) -> Iterator[tuple[int, Json]]:
-    with path.open("rb") as file:
-        for number, line in enumerate(file, 1):
-            if line.startswith(b"<!doctype html>"):
-                raise JournalError(
-                    f"{path} is a page for a browser, and cannot be loaded. Export the run as {path.stem}.jsonl."
-                )
-            try:
-                parsed = from_json(line)
-            except ValueError:
-                raise JournalError(
-                    f"{path}, line {number}: not JSON. The file is truncated or is not an exported run. {_COPY_AGAIN}"
-                ) from None
-            if not isinstance(parsed, dict):
-                raise JournalError(f"{path}, line {number}: not a JSON object")
-            yield number, cast("Json", parsed)
+    for number, line in json_lines(path):
+        if line.startswith("<!doctype html>"):
+            raise JournalError(
+                f"{path} is a page for a browser, and cannot be loaded. Export the run as {path.stem}.jsonl."
+            )
+        try:
+            parsed = from_json(line)
+        except ValueError:
+            raise JournalError(
+                f"{path}, line {number}: not JSON. The file is truncated, was reformatted, or is not an exported "
+                f"run. {_COPY_AGAIN}"
+            ) from None
+        if not isinstance(parsed, dict):
+            raise JournalError(f"{path}, line {number}: not a JSON object")
+        yield number, cast("Json", parsed)
 
 
 def frame(timelines: Sequence[Timeline]) -> pd.DataFrame:

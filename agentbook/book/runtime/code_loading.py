@@ -15,6 +15,7 @@ from typing import Any, cast
 
 from agentbook.base.codec.class_names import NOTEBOOK, served
 from agentbook.base.errors import ConfigError
+from agentbook.base.text_decoding import NOT_UTF8, python_source
 from agentbook.base.user_files import file_of
 
 TAG = "agentbook"
@@ -75,12 +76,16 @@ def _loaded(source: str) -> ModuleType:
 
 def tagged_cells(path: Path) -> dict[int, str]:
     try:
-        notebook = cast("dict[str, Any]", json.loads(path.read_text("utf-8")))
+        notebook = cast("dict[str, Any]", json.loads(path.read_bytes()))
         cells = {
             number: "".join(cell["source"])
             for number, cell in enumerate(notebook["cells"], start=1)
             if cell["cell_type"] == "code" and TAG in cell.get("metadata", {}).get("tags", ())
         }
+    except UnicodeDecodeError:
+        raise ConfigError(f"{path.name} {NOT_UTF8}.") from None
+    except json.JSONDecodeError as error:
+        raise ConfigError(f"{path.name} is not a notebook: its JSON is invalid in line {error.lineno}.") from None
     except (ValueError, KeyError, TypeError, AttributeError):
         raise ConfigError(f"{path.name} is not a notebook in format version 4.") from None
     if not cells:
@@ -134,7 +139,7 @@ def _run_file(path: Path) -> ModuleType:
     module = sys.modules[name] = ModuleType(name)
     module.__file__ = str(path)
     try:
-        exec(compile(path.read_bytes(), path, "exec", dont_inherit=True), vars(module))  # noqa: S102 - as for cells
+        exec(compile(python_source(path), path, "exec", dont_inherit=True), vars(module))  # noqa: S102 - as for cells
     except BaseException:
         del sys.modules[name]
         raise

@@ -22,6 +22,7 @@ from typing import Any
 
 from agentbook.base.errors import ConfigError
 from agentbook.base.notices import printable
+from agentbook.base.text_decoding import NOT_UTF8, python_source
 from agentbook.crashlab.tutorial.fence_diagram import as_svg, as_text
 from agentbook.crashlab.tutorial.fence_rules import LEVELS, Flaw, ScheduledMove, first_world, successors
 from agentbook.crashlab.tutorial.fence_workers import UNKNOWN, Rejected, Watchdog, next_move
@@ -158,21 +159,27 @@ def grade(path: str | Path) -> list[Grade]:
 
     Raises:
         OSError: The file cannot be read.
+        ConfigError: The file has an encoding that Python cannot read, or is a damaged notebook.
 
     Example:
         >>> sum(map(bool, grade("solutions.py")))
         5
     """
     path = Path(path)
-    text = path.read_text("utf-8")
-    return [check_code(level, _sources_of(level, path, text))[0] for level in LEVELS]
+    return [check_code(level, _sources_of(level, path))[0] for level in LEVELS]
 
 
-def _sources_of(level: int, path: Path, text: str) -> dict[str, str]:
+def _sources_of(level: int, path: Path) -> dict[str, str]:
     """Return the pieces of code that a level depends on, by the name that an error message gives them."""
-    if path.suffix == ".ipynb":
-        cells = enumerate(json.loads(text)["cells"], 1)
+    if path.suffix.lower() == ".ipynb":
+        try:
+            cells = enumerate(json.loads(path.read_bytes())["cells"], 1)
+        except UnicodeDecodeError:
+            raise ConfigError(f"{path} {NOT_UTF8}.") from None
+        except json.JSONDecodeError as error:
+            raise ConfigError(f"{path} is not a notebook: its JSON is invalid in line {error.lineno}.") from None
         return {f"cell {number}": "".join(cell["source"]) for number, cell in cells if cell["cell_type"] == "code"}
+    text = python_source(path)
     _, *parts = _EDITOR_HEADING.split(text)
     editors = dict(zip(parts[::2], parts[1::2], strict=True))
     if editors:

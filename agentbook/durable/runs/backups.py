@@ -218,7 +218,7 @@ def contents_of(file: Path) -> Contents:
             damaged = archive.testzip()
             if damaged is not None:
                 raise BadZipFile(damaged)
-            data = archive.read(_CONTENTS)
+            data = archive.read(_CONTENTS).decode("utf-8-sig")
             header = _Header.model_validate_json(data)
             if header.v != FORMAT_VERSION:
                 raise other_format(f"the backup {file}", header.v, header.writer)

@@ -66,6 +66,7 @@ def read(stored):
         ([math.nan, -np.float64("inf"), pd.NA], ["NaN", "-Infinity", None]),
         ({"caf\udce9": Path("caf\udce9"), 1: "\ud83d\ude00"}, {"caf\ufffd": "caf\ufffd", "1": "😀"}),
         ([b"text", b"\xff\x00"], ["text", "(2 bytes, in hex: ff00)"]),
+        ([b"12 \x80"], ["(4 bytes, in hex: 31322080. If they are text, it is not UTF-8, read as Windows-1252: 12 €)"]),
         ([bytes(1000)], ["(1,000 bytes of binary data omitted)"]),
         (
             ORDERS,

@@ -12,7 +12,7 @@ from support.providers.script import Answer, Call, Refusal
 from support.providers.server import KEY
 
 import agentbook
-from agentbook import Agent, File, ProviderModel, RecordedModel, RunHalted, UsageError, tool
+from agentbook import Agent, AgentbookWarning, File, ProviderModel, RecordedModel, RunHalted, UsageError, tool
 from agentbook.testing import assert_replays
 
 CHAT, RESPONSES = "openai-chat:gpt-test", "openai:gpt-6.1-terra"
@@ -154,13 +154,10 @@ def test_a_run_with_files_replays_and_is_shown_without_their_content(book, provi
     assert str(run.chat).count(", 1.2 kB") == 2
 
 
-LEGACY_CSV = "name\nMüller\n".encode("cp1252")
-
-
 @pytest.mark.parametrize(
     ("name", "data", "advice"),
     [
-        ("names.csv", LEGACY_CSV, "not in UTF-8. Pass its text"),
+        ("names.csv", bytes(range(256)), "binary data, not text"),
         ("all.zip", b"PK\3\4\0", "cannot read this type"),
         ("empty.pdf", b"", "is empty"),
         ("login.pdf", b"<html>", "not of that type"),
@@ -170,6 +167,32 @@ def test_a_file_that_no_model_can_read_is_refused_with_advice(book, provider, tm
     (tmp_path / name).write_bytes(data)
     with pytest.raises(UsageError, match=advice):
         book.start(Agent("reader", model=RESPONSES), ["Read.", File.read(tmp_path / name)])
+
+
+@pytest.mark.parametrize("route", ["File.read", "BinaryContent", "bytes", "tool"])
+def test_a_guessed_encoding_is_named_to_the_model_and_the_user(book, provider, tmp_path, route):
+    table = "supplier,article,price\nMüller,paper in boxes,12 €\nSmith,paper in boxes,12 £\n"
+    data = table.encode("cp1252")
+    (tmp_path / "prices.csv").write_bytes(data)
+    attach = {
+        "File.read": lambda: File.read(tmp_path / "prices.csv"),
+        "BinaryContent": lambda: BinaryContent(data, media_type="text/csv"),
+        "bytes": lambda: data,
+    }
+    agent = Agent("reader", model=CHAT, tools=[returning(data)])
+    if route == "tool":
+        provider.say(Answer("", (Call("order", {}),)), Answer("Read."))
+        run = book.start(agent, "Order.")
+        run.wait()
+        assert "read as Windows-1252" in str(run.chat)
+    else:
+        provider.say(Answer("Read."))
+        with pytest.warns(AgentbookWarning, match="reads it as Windows-1252") as warnings:
+            book.start(agent, attach[route]()).wait()
+        assert len(warnings) == 1
+    notice, _, text = provider.asked[-1].body["messages"][-1]["content"].partition("\n")
+    assert "not UTF-8, read as Windows-1252" in notice
+    assert text == table
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

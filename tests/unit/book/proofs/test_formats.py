@@ -120,6 +120,21 @@ def test_a_proof_saved_in_another_encoding_is_rejected_with_the_expected_encodin
     assert "UTF-8" in str(raised.value)
 
 
+@pytest.mark.parametrize(
+    ("edit", "cause"),
+    [
+        (lambda data: data.replace(b"\n", b"\r\n"), "line endings"),
+        (lambda data: data[:-1] + b"\r\n", "line endings"),
+        (lambda data: data + b"\n", "white space"),
+        (lambda data: b"\n" + data, "white space"),
+        (bytes.rstrip, "white space"),
+    ],
+)
+def test_a_proof_that_an_editor_has_saved_is_rejected_with_the_cause(edit, cause):
+    with pytest.raises(InvalidProof, match=cause):
+        agentbook.verify(edit(proof_file()), PUBLIC)
+
+
 def test_a_cosignature_is_ignored_and_never_shown():
     proof = agentbook.verify(proof_file() + f"— trusted-auditor {'A' * 92}\n".encode(), [str(OTHER.public), PUBLIC])
     assert (proof.key, proof.sealed) == (PUBLIC, "2030-01-01T00:00:00.000Z")
