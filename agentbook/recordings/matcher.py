@@ -22,6 +22,9 @@ from agentbook.models.model import BlockCall, as_recorded, requesting_run
 from agentbook.models.plain_values import as_read
 from agentbook.recordings.exchanges import AnyExchange, BlockExchange, Exchange, Json
 
+_QUOTED_NAN = re.compile(r'(?<=[:,\[])(\\*)"NaN\1"(?=[,}\]])')
+"""An empty cell in the requests of older recordings, also within JSON that is sent as text."""
+
 _RESTART_NOTICE = re.compile(rf"\\+n{re.escape(RESTARTED)}.*?{re.escape(AFTER_RESTART)}")
 
 _MOST_POLLS = 20
@@ -218,7 +221,8 @@ def _child_path(run: str) -> str:
 
 
 def _match_key(request: Json, run: str) -> str:
-    return _comparable(codec.canonical(request).decode("utf-8", "surrogatepass"), run)
+    text = codec.canonical(request).decode("utf-8", "surrogatepass")
+    return _comparable(_QUOTED_NAN.sub("null", text), run)
 
 
 def _masked(call: BlockCall) -> object:

@@ -63,7 +63,7 @@ def read(stored):
     [
         ({"$ref": (date(2030, 5, 1), Decimal("12.50"))}, {"$ref": ["2030-05-01", "12.50"]}),
         ([np.int64(3), np.True_, np.float32(0.1), np.datetime64("2030-05-01")], [3, True, 0.1, "2030-05-01"]),
-        ([math.nan, -np.float64("inf"), pd.NA], ["NaN", "-Infinity", None]),
+        ([math.nan, -np.float64("inf"), pd.NA], [None, "-Infinity", None]),
         ({"caf\udce9": Path("caf\udce9"), 1: "\ud83d\ude00"}, {"caf\ufffd": "caf\ufffd", "1": "😀"}),
         ([b"text", b"\xff\x00"], ["text", "(2 bytes, in hex: ff00)"]),
         ([b"12 \x80"], ["(4 bytes, in hex: 31322080. If they are text, it is not UTF-8, read as Windows-1252: 12 €)"]),

@@ -25,3 +25,11 @@ def test_a_sub_agent_gets_the_reply_of_its_place_below_the_root():
     replies = recorded(one="root", one_agent_0_1="left", one_agent_0_2="right")
     assert replies.reply_to(HELLO, "other~agent~0~2").text == "right"
     assert replies.reply_to(HELLO, "other").text == "root"
+
+
+def test_an_older_recording_with_nan_for_an_empty_cell_answers_the_request_with_null():
+    def asking(cell, text):
+        return ModelRequest(messages=[UserMessage(content={"name": cell}), UserMessage(content=f'{{"name":{text}}}')])
+
+    exchanges = [Exchange("one", "m", asking("NaN", '"NaN"'), ModelReply(text="Dear customer,"))]
+    assert Matcher(exchanges, "a.jsonl", "").reply_to(asking(None, "null"), "one").text == "Dear customer,"
