@@ -7,7 +7,7 @@ import { Box, Queue } from "./chat_box.js";
 import { Transcript } from "./chat_entries.js";
 import { Drawer } from "./chat_panel.js";
 import { Tries } from "./chat_tries.js";
-import { bdi, confirming, copyButton, counting, make, viewName } from "./dom.js";
+import { bdi, confirming, copyButton, counting, focusedIn, make, viewName } from "./dom.js";
 import { Footer } from "./footer.js";
 import { GraphTab } from "./graph.js";
 import { keep, keptFor, rendering } from "./shell.js";
@@ -73,9 +73,14 @@ export class Card {
       if (this.log.follows) this.log.toEnd();
       send(message, done);
     };
-    this.asks = new Asks(decide, (isOpen) => this.box.reveal(isOpen));
+    this.asks = new Asks(
+      decide,
+      () => this.redrawAsks(),
+      (isOpen) => this.box.reveal(isOpen),
+    );
     this.queue = new Queue(send);
     this.log = new Transcript(send, this.queue.root, this.asks.root);
+    this.log.root.addEventListener("pointerdown", () => (this.waitingFocus = undefined));
     this.box = new Box(send, this.stop, () => this.log.toEnd());
     this.runId = make("bdi", { class: "ab-id" });
     const copy = copyButton("the run's id", () => this.run);
@@ -235,27 +240,35 @@ export class Card {
   on(message) {
     if (message.part) return this.toPart(message);
     if (message.id !== undefined && !String(message.id).startsWith(`${this.id}.`)) return undefined;
-    const focused = this.root.getRootNode().activeElement;
-    const here = this.root.contains(focused);
+    const hadFocus = Boolean(focusedIn(this.root));
     if (message.type === "heard") this.heard(message.id);
     else if (message.type === "snapshot") this.open(message);
     else if (isCardReply(message)) this.settle(message.id, undefined, message);
     else if (message.type === "error") this.fail(message);
     else if (!this.ready) this.waiting.push(message);
     else this.change(message);
-    if (here) this.keepFocus(focused);
+    if (hadFocus) this.keepFocus();
     return this.listen();
   }
 
+  redrawAsks() {
+    const hadFocus = Boolean(focusedIn(this.root));
+    this.asks.show(this.asks.pending);
+    if (hadFocus) this.keepFocus();
+  }
+
   // If the focused element is gone, focus the next question, or else the message box. Focus the question and not its
-  // button, so that a key meant for the previous question cannot approve this one.
-  keepFocus(focused) {
+  // button, so that a key meant for the previous question cannot approve this one. While the run works, the focus waits
+  // on the conversation, because it never leaves a box in which the user may have started to type.
+  keepFocus() {
     const shown = (node) => this.root.contains(node) && !node.closest("[hidden]");
-    if (shown(focused) && (focused !== this.defaultFocus || focused.value)) return;
+    const current = focusedIn(this.root) ?? null; // a redrawn field or row has passed the focus to its successor
+    if (shown(current) && current !== this.waitingFocus) return;
     const ask = /** @type {HTMLElement | null} */ (this.asks.root.querySelector(".ab-ask:not(.ab-ask-unknown)"));
-    const next = [ask?.querySelector("input") ?? ask, this.box.field, this.log.root].find(shown);
-    this.defaultFocus = ask ? undefined : next;
-    next?.focus();
+    const box = this.box.box.mode === "follow_up" ? this.box.field : null;
+    const next = [ask?.querySelector("input") ?? ask, box, this.log.root].find(shown);
+    this.waitingFocus = next === this.log.root ? next : undefined;
+    if (next !== current) next?.focus({ preventScroll: !ask });
   }
 
   /** @param {ab.CardSnapshot} snapshot */
@@ -266,7 +279,7 @@ export class Card {
     this.showFrame(chat.frame);
     this.log.open(chat.entries, hidden, drafts);
     this.asks.show(chat.asks);
-    this.queue.show(chat.queue);
+    this.showQueue(chat.queue);
     this.showBox(chat.box);
     this.waiting.splice(0).forEach((message) => this.change(message));
   }
@@ -277,10 +290,16 @@ export class Card {
     else if (message.type === "draft") this.log.draft(message.draft, message.at);
     else if (message.type === "drafts") this.log.keepDrafts(message.ids);
     else if (message.type === "asks") this.asks.show(message.asks);
-    else if (message.type === "queue") this.queue.show(message.queue);
+    else if (message.type === "queue") this.showQueue(message.queue);
     else if (message.type === "box") this.showBox(message.box);
     else if (message.type === "frame") this.showFrame(message.frame);
     else if (message.type === "exporting") this.footer.showProgress(message.text);
+  }
+
+  /** @param {ab.InputStatus[]} queue */
+  showQueue(queue) {
+    this.queue.show(queue);
+    this.box.clearIfStored(queue);
   }
 
   /** @param {ab.Box} box */
@@ -294,7 +313,8 @@ export class Card {
     this.run = run;
     this.frame = undefined;
     this.runId.textContent = run;
-    this.asks.run = run;
+    this.asks.of(run);
+    this.drawer.forget();
     this.box.of(run);
     this.log.open([], 0, []);
     this.log.toEnd();

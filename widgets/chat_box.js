@@ -1,6 +1,6 @@
 // The message box, and the queue of unread messages.
 
-import { bdi, isEnter, make, unsent } from "./dom.js";
+import { bdi, focusedIn, isEnter, isEscape, make, unsent } from "./dom.js";
 
 const newRequest = () => `chat-${Date.now().toString(36)}-${Math.random().toString(36).slice(2, 12)}`;
 
@@ -14,6 +14,8 @@ export class Box {
     this.isRevealed = false;
     /** @type {Partial<ab.Box>} */
     this.box = {};
+    /** @type {{ text: string, request?: string }} */
+    this.typed = { text: "" };
     this.send = send;
     this.field = make("textarea", { class: "ab-field", rows: 1, "aria-label": "message to the run" });
     this.first = make("button", { type: "button", onclick: () => this.say(this.box.mode) });
@@ -23,22 +25,48 @@ export class Box {
     this.over = make("div", { class: "ab-delivery" });
     this.error = make("div", { class: "ab-wrong", role: "alert", hidden: true });
     this.root = make("div", { class: "ab-bar ab-box", hidden: true }, this.line, this.over, this.error);
-    this.field.addEventListener("keydown", (event) => this.key(event));
-    this.field.addEventListener("input", () => {
-      // Edited text is a new message, with a new request id.
-      unsent().set(this.run, (this.typed = { text: this.field.value }));
-      this.grow();
-    });
+    this.field.addEventListener("keydown", (event) => this.onKey(event));
+    this.field.addEventListener("input", () => this.edited());
   }
 
+  // Edited text is a new message, with a new request id.
+  edited() {
+    this.typed = { text: this.field.value };
+    if (this.typed.text) unsent().set(this.key, this.typed);
+    else unsent().delete(this.key);
+    this.grow();
+  }
+
+  // Show the unsent message of a run. If it has none, the text moves along from the try that the card showed before.
   /** @param {string} run */
   of(run) {
-    this.run = run;
-    this.typed = unsent().get(run) ?? { text: this.field.value };
-    this.field.value = this.typed.text;
+    const before = this.key;
+    this.key = `message ${run}`;
+    if (unsent().has(this.key)) {
+      this.typed = unsent().get(this.key);
+      this.field.value = this.typed.text;
+    } else if (this.field.value) {
+      unsent().delete(before);
+      this.edited();
+    }
   }
 
-  // A box that contains text stays visible, whatever the state of the run.
+  // A message may have been stored although its reply was lost, as when the page was reloaded meanwhile.
+  /** @param {ab.InputStatus[]} queue */
+  clearIfStored(queue) {
+    const isStored = queue.some(({ id }) => id === this.typed.request);
+    if (isStored && !this.saying && this.error.hidden) this.clear(this.typed.text);
+  }
+
+  // Remove a message that has been stored, and keep what the user has typed after it.
+  /** @param {string} text */
+  clear(text) {
+    if (this.field.value.startsWith(text)) this.field.setRangeText("", 0, text.length);
+    this.edited();
+    this.show(this.box);
+  }
+
+  // A box that contains text stays visible, whatever the state of the run. A focused one is not folded.
   /** @param {Partial<ab.Box>} box */
   show(box) {
     this.box = box;
@@ -48,7 +76,8 @@ export class Box {
     this.first.title = steers ? "The agent reads this at its next turn. The tool calls of this turn still run." : "";
     this.first.classList.toggle("ab-primary", !box.second);
     this.isRevealed &&= box.only_if_typed;
-    const isFolded = Boolean(box.only_if_typed) && !this.isRevealed && !this.field.value;
+    const isInUse = Boolean(this.field.value) || focusedIn(this.line) !== undefined;
+    const isFolded = Boolean(box.only_if_typed) && !this.isRevealed && !isInUse;
     this.field.hidden = isFolded || (!box.mode && !this.field.value);
     this.stop.hidden = isFolded || !this.offersStop;
     this.first.hidden = this.field.hidden || !box.mode;
@@ -57,6 +86,7 @@ export class Box {
     this.over.textContent = box.mode ? "" : box.hint;
     this.over.hidden = !this.over.textContent;
     this.root.hidden = this.line.hidden && this.over.hidden;
+    this.grow();
   }
 
   /** @param {boolean} offered */
@@ -73,28 +103,27 @@ export class Box {
   }
 
   /** @param {KeyboardEvent} event */
-  key(event) {
+  onKey(event) {
     if (isEnter(event) && !event.shiftKey && this.box?.mode) {
       event.preventDefault();
       this.say(this.box.mode);
-    } else if (event.key === "Escape") this.field.blur();
+    } else if (isEscape(event)) this.field.blur();
   }
 
   // Keep the text until it is stored. A retry reuses the request id, so the message is not duplicated.
   say(mode) {
     const text = this.field.value;
+    this.field.focus(); // on the button, the user's next space would press it again
     if (!text.trim() || this.saying) return;
     this.typed.request ??= newRequest();
+    unsent().set(this.key, this.typed);
     this.saying = true;
     this.fail();
     this.onSay();
     this.send({ type: "say", mode, text, request: this.typed.request }, (error) => {
       this.saying = false;
-      if (error) return this.fail(error);
-      if (this.field.value === text) this.field.value = "";
-      unsent().set(this.run, (this.typed = { text: this.field.value }));
-      this.show(this.box);
-      return this.grow();
+      if (error) this.fail(error);
+      else this.clear(text);
     });
   }
 
@@ -105,7 +134,8 @@ export class Box {
 
   grow() {
     this.field.style.height = "auto";
-    if (this.field.value) this.field.style.height = `${Math.min(this.field.scrollHeight + 2, 160)}px`;
+    if (this.field.value && this.field.scrollHeight > 0)
+      this.field.style.height = `${Math.min(this.field.scrollHeight + 2, 160)}px`;
   }
 }
 

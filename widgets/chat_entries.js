@@ -2,7 +2,7 @@
 
 import { Forker } from "./chat_forms.js";
 import { Panel } from "./chat_panel.js";
-import { copyable, counting, make, plural, targetOf } from "./dom.js";
+import { copyable, counting, focusedIn, make, plural, targetOf } from "./dom.js";
 
 const STUCK = 24; // within this many pixels of the end, the transcript scrolls automatically
 const MARGIN = 6; // pixels above an entry
@@ -38,7 +38,7 @@ export class Transcript {
   /** @param {ab.Send} send @param {...HTMLElement} pending */
   constructor(send, ...pending) {
     this.send = send;
-    this.entries = new Map(); // id -> { entry, node, panel }
+    this.entries = new Map(); // id -> { entry, node, panel, forker }
     this.drafts = new Map(); // id -> { node, html, below }
     this.more = make("button", { type: "button", class: "ab-earlier", hidden: true, onclick: () => this.earlier() });
     this.list = make("div", { class: "ab-entries", role: "log" });
@@ -192,16 +192,15 @@ export class Transcript {
   /** @param {ab.Entry} entry */
   put(entry) {
     const old = this.entries.get(entry.id);
-    const focused = /** @type {HTMLElement} */ (document.activeElement);
-    const hadFocus = old?.node.contains(focused);
+    const focused = old && focusedIn(old.node);
     if (old?.entry.html === entry.html) old.entry = entry;
     else this.render(entry, old);
     const { node } = this.entries.get(entry.id);
     this.place(node, entry);
     this.drafts.forEach((draft) => draft.below === entry.position && this.placeDraft(draft));
     // What the user is reading must not disappear into a counted line.
-    if (hadFocus || ownDetails(node)?.open) node.parentElement?.closest(".ab-counted")?.setAttribute("open", "");
-    if (hadFocus && !node.contains(document.activeElement)) {
+    if (focused || ownDetails(node)?.open) node.parentElement?.closest(".ab-counted")?.setAttribute("open", "");
+    if (focused && !focusedIn(node)) {
       (focused.isConnected ? focused : node.querySelector("summary"))?.focus({ preventScroll: true });
     }
   }
@@ -223,29 +222,31 @@ export class Transcript {
     const node = formatted(entry.html) ?? make("div");
     node.dataset.entry = entry.id;
     node.toggleAttribute("data-opens", Boolean(entry.opens));
-    const held = { entry, node, panel: old?.panel };
+    const held = { entry, node, panel: old?.panel, forker: old?.forker };
     this.entries.set(entry.id, held);
     const row = ownDetails(node);
     if (row) {
       if (entry.kind !== "stretch") row.addEventListener("toggle", () => this.fill(row, held));
       row.open = Boolean(old && ownDetails(old.node)?.open);
     } else if (entry.kind === "person" && entry.position !== null && entry.html) {
-      const { button, form } = new Forker(entry.position, this.send);
-      node.append(button, form);
+      held.forker ??= new Forker(entry.position, this.send);
+      node.append(held.forker.button, held.forker.form);
     }
     if (!old) return;
     if (isReplayed(node)) highlightReplay(held, old);
     inside(node)?.append(...(inside(old.node)?.children ?? []));
     old.node.replaceWith(node);
+    // The event `toggle` comes too late for a field of the panel to keep the focus.
+    if (row?.open && held.panel) row.append(held.panel.root);
   }
 
   // The panel replaces all that the row has but its lead: the code that the call was given, or a model's reasoning.
   fill(row, held) {
     if (!row.open || !row.isConnected || held.entry.position === null) return;
-    const preview = [...row.querySelectorAll(":scope > :not(summary, .ab-lead)")];
+    const preview = [...row.querySelectorAll(":scope > :not(summary, .ab-lead, .ab-panel)")];
     preview.forEach((node) => node.remove());
     held.panel ??= new Panel(held.entry.position, this.send, preview);
-    row.append(held.panel.root);
+    if (held.panel.root.parentNode !== row) row.append(held.panel.root);
     held.panel.load();
   }
 

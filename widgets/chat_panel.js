@@ -1,7 +1,7 @@
 // The panel that opens on a call. `agentbook/views/chat/call_panel.py` renders its tabs.
 
 import { Forker, Repeater } from "./chat_forms.js";
-import { bdi, copyable, make } from "./dom.js";
+import { bdi, copyable, isEscape, isField, make } from "./dom.js";
 import { Tabs } from "./tabs.js";
 
 export class Panel {
@@ -59,8 +59,9 @@ export class Drawer {
   constructor(send, showError) {
     this.send = send;
     this.showError = showError;
+    this.panels = new Map(); // position -> panel, which may hold an edit for a fork
     this.root = make("div", { class: "ab-drawer ab-talk", role: "group", tabindex: -1, hidden: true });
-    this.root.addEventListener("keydown", (event) => event.key === "Escape" && this.close());
+    this.root.addEventListener("keydown", (event) => isEscape(event) && this.close());
   }
 
   /** @param {string} position @param {(panel: Panel) => void} onOpen */
@@ -70,16 +71,26 @@ export class Drawer {
     this.send({ type: "panel", position }, (error, reply) => {
       this.showError(error);
       if (error || position !== this.position) return;
-      const panel = new Panel(position, this.send);
+      const panel = this.panels.get(position) ?? new Panel(position, this.send);
+      this.panels.set(position, panel);
       panel.show(reply);
       const close = make("button", { type: "button", class: "ab-close", onclick: () => this.close() }, "Close");
       this.root.replaceChildren(make("div", { class: "ab-drawn" }, bdi(reply.title), close), panel.root);
       this.root.setAttribute("aria-label", reply.title);
       this.root.hidden = false;
-      this.root.focus({ preventScroll: true }); // scrolling would center the drawer, and push its call out of sight
-      this.root.scrollIntoView?.({ block: "nearest" });
+      // Behind a running cell, the reply comes late, and the user may be typing elsewhere by then.
+      const focused = this.root.getRootNode().activeElement;
+      if (focused === this.opener || !isField(focused)) {
+        this.root.focus({ preventScroll: true }); // scrolling would center the drawer, and push its call out of sight
+        this.root.scrollIntoView?.({ block: "nearest" });
+      }
       onOpen(panel);
     });
+  }
+
+  // Call this when the card shows another run.
+  forget() {
+    this.panels.clear();
   }
 
   close() {

@@ -164,7 +164,10 @@ class Needs {
     const lines = this.dashboard.lines.filter((line) => line.asks.length > 0 && !folded.has(line.run));
     for (const [run, { node, asks }] of this.requests) {
       if (lines.some((line) => line.run === run)) continue;
-      asks.show([]);
+      // A run that the filter hides may still be waiting.
+      const isOver = this.dashboard.lines.some((line) => line.run === run && line.asks.length === 0);
+      if (isOver || !asks.isEdited()) asks.show([]);
+      if (asks.isEdited()) continue;
       node.remove();
       this.requests.delete(run);
     }
@@ -220,15 +223,17 @@ class Needs {
   /** @param {ab.RunLine} line */
   addRequests({ run, name, agent }) {
     const delayed = make("span", { class: "ab-busy", role: "status" });
-    const asks = new Asks((message, ended) => {
+    /** @type {ab.Send} */
+    const send = (message, ended) => {
       const slow = window.setTimeout(() => announce(delayed, " · sent, but a running cell may delay it"), SLOW);
       this.dashboard.channel.send({ ...message, run }, (reply) => {
         window.clearTimeout(slow);
         announce(delayed, "");
         ended(reply.message);
       });
-    });
-    asks.run = run;
+    };
+    const asks = new Asks(send, () => this.draw());
+    asks.of(run);
     const waited = make("span", { class: "ab-waited" });
     const whose = make("div", { class: "ab-quiet" }, make("b", {}, bdi(name)), " · ", bdi(agent), waited, delayed);
     const node = make("div", { role: "group", "aria-label": name }, whose, asks.root);

@@ -138,10 +138,33 @@ export const viewName = () => `v${(views += 1)}-${Math.random().toString(36).sli
 /** @param {Event} event */
 export const targetOf = (event) => /** @type {HTMLElement} */ (event.target);
 
-// Whether a key is Enter, other than the one that confirms a word in an input method, as for Japanese. Safari ends the
-// composition before it reports that key, so only the code 229 tells it apart there.
+// Whether a key belongs to an input method, as for Japanese, where Enter confirms a word and Escape drops it. Safari ends
+// the composition before it reports that key, so only the code 229 tells it apart there.
 /** @param {KeyboardEvent} event */
-export const isEnter = (event) => event.key === "Enter" && !event.isComposing && event.keyCode !== 229;
+const isComposing = (event) => event.isComposing || event.keyCode === 229;
 
-// Unsent text. It is stored on the window, so that it survives when a view's cell is run again.
-export const unsent = () => (window[Symbol.for("agentbook.unsent")] ??= new Map());
+/** @param {KeyboardEvent} event */
+export const isEnter = (event) => event.key === "Enter" && !isComposing(event);
+
+/** @param {KeyboardEvent} event */
+export const isEscape = (event) => event.key === "Escape" && !isComposing(event);
+
+// Whether an element takes the keys that the user types.
+/** @param {Element | null | undefined} element */
+export const isField = (element) => Boolean(element?.matches("textarea, select, input:not([type=range])"));
+
+// The element within `root` that has the focus, also in a shadow root and while the window is in the background.
+/** @param {HTMLElement} root */
+export function focusedIn(root) {
+  const focused = /** @type {HTMLElement} */ (root.getRootNode().activeElement);
+  return root.contains(focused) ? focused : undefined;
+}
+
+const UNSENT = Symbol.for("agentbook.unsent");
+
+// Unsent text. It is stored on the window, so that all views share it, and it survives when a view's cell is run again.
+// The web page stores it as JSON (page_unsent.js), so use strings as keys, and call `set` after each change.
+export const unsent = () => (window[UNSENT] ??= new Map());
+
+/** @param {Map<string, unknown>} texts */
+export const setUnsent = (texts) => void (window[UNSENT] = texts);

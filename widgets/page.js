@@ -3,10 +3,11 @@
 
 import card from "./card.js";
 import dashboard from "./dashboard.js";
-import { bdi, make } from "./dom.js";
+import { bdi, make, unsent } from "./dom.js";
 import { Problem, events, pause, request, token } from "./page_client.js";
 import { proofForm } from "./page_proofs.js";
 import { StartForm } from "./page_start.js";
+import { useUnsentOf } from "./page_unsent.js";
 
 const TYPING = 150; // milliseconds after the last key until a filter is applied
 
@@ -193,6 +194,7 @@ async function follow(signal) {
 /** @param {ab.Caller | undefined} found */
 function showCaller(found) {
   caller = found;
+  useUnsentOf(caller?.name);
   const may = caller?.may ?? [];
   document.body.dataset.may = may.join(" ");
   nav.hidden = !caller || Boolean(caller.run);
@@ -260,7 +262,10 @@ function askForLink(title, why) {
   notice(title, make("p", {}, why, "Ask the person who runs this server for a link."), back, own, form);
 }
 
-who.querySelector("button").addEventListener("click", () => askForLink("You are signed out."));
+who.querySelector("button").addEventListener("click", () => {
+  unsent().clear();
+  askForLink("You are signed out.");
+});
 document.addEventListener("visibilitychange", connect);
 window.addEventListener("hashchange", navigate);
 navigate();

@@ -25,6 +25,15 @@ function stores() {
   }
 }
 
+/** @param {Storage | undefined} store @param {string} value */
+function storeToken(store, value) {
+  try {
+    store?.setItem(KEY, value);
+  } catch (error) {
+    console.warn("agentbook cannot store the token, so a reload will need the link again.", error); // the store is full
+  }
+}
+
 /** @param {ab.Caller} one @param {ab.Caller} other */
 const allowsMore = (one, other) => (Number(!one.run) - Number(!other.run) || one.may.length - other.may.length) > 0;
 
@@ -39,7 +48,7 @@ export const token = {
   async keep(caller) {
     const [tab, browser] = stores();
     const [value, held] = [token.value, token.ofBrowser()];
-    tab?.setItem(KEY, value);
+    storeToken(tab, value);
     if (held === value) return;
     const better =
       !held ||
@@ -47,7 +56,7 @@ export const token = {
         (own) => allowsMore(caller, own),
         ({ final }) => final,
       ));
-    if (better && value === token.value) browser?.setItem(KEY, value);
+    if (better && value === token.value) storeToken(browser, value);
   },
   forget() {
     for (const store of stores()) if (store.getItem(KEY) === token.value) store.removeItem(KEY);

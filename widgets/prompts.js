@@ -1,6 +1,7 @@
 // JupyterLab's input boxes in which a busy cell asks for an approval, or a call's debugger for a command
 // (agentbook/book/runtime/front_end.py).
 
+import { isField, targetOf } from "./dom.js";
 import { waitingCards } from "./waiting_cell.js";
 
 // The kernel puts this into a cell whose prompt is no longer needed, because a card has replied.
@@ -50,6 +51,20 @@ export class CopiesForPrompt {
     const boxes = boxesIn(this.el.closest(".jp-Notebook"));
     return waitingCards.has(this.model.get("key")) || boxes.filter(isOurs).some(isOpen);
   }
+}
+
+// JupyterLab focuses a new input box, where the rest of a sentence that the user is typing would answer the prompt.
+/** @param {HTMLElement} root */
+export function keepFocusFromPrompts(root) {
+  let known = []; // the boxes that existed when the field got the focus, to which only the user can have moved it
+  root.addEventListener("focusin", () => (known = boxesIn(document)));
+  root.addEventListener("focusout", (event) => {
+    const field = /** @type {HTMLInputElement} */ (targetOf(event));
+    const box = /** @type {Element | null} */ (event.relatedTarget)?.closest(".jp-Stdin");
+    if (!box || known.includes(box) || !isField(field)) return;
+    known.push(box);
+    if (isOurs(box) || field.value) field.focus();
+  });
 }
 
 // A kernel cannot withdraw a prompt that was answered elsewhere, and JupyterLab runs no cell while one is pending.

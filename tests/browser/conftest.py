@@ -9,11 +9,15 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from fastapi import FastAPI
 from playwright.sync_api import expect
 from support.deadlines import BROWSER_DEADLINE_MS
+from support.gateways import serving
 from support.jupyter_lab import Lab, NotebookPage, chromium
 from support.prerequisites import require_browser
 from support.processes import wait_until
+
+from agentbook import gateway
 
 VIEWPORT = {"width": 1300, "height": 950}
 
@@ -159,6 +163,38 @@ def open_notebook(lab, browser):
     for window in windows:
         window.close()
     assert [error for window in windows for error in window.errors] == []
+
+
+@pytest.fixture
+def visit(browser):
+    """Opens a link in a profile of its own; at the end no page has had an error, or asked another server."""
+    pages, wrong = [], []
+
+    def opened(link, width=1400, **options):
+        page = browser.new_page(viewport={"width": width, "height": 800}, **options)
+        pages.append(page)
+        page.set_default_timeout(BROWSER_DEADLINE_MS)
+        base = link.partition("#")[0]
+        page.on("pageerror", lambda error: wrong.append(str(error)))
+        page.on("console", lambda said: "Content Security Policy" in said.text and wrong.append(said.text))
+        page.on("request", lambda request: request.url.startswith(base) or wrong.append(request.url))
+        page.goto(link)
+        return page
+
+    yield opened
+    for page in pages:
+        page.context.close()
+    assert wrong == []
+
+
+@pytest.fixture
+def served(new_book):
+    """A gateway behind a path."""
+    book, site = new_book(), FastAPI()
+    site.mount("/user/ada/proxy/8080", gateway.app(book))
+    with serving(book, site) as served:
+        served.page = f"{served.url}/user/ada/proxy/8080/"
+        yield served
 
 
 @pytest.fixture

@@ -340,13 +340,13 @@ def test_views_work_if_the_browser_takes_seconds_to_load_their_module(lab, open_
     expect(page.chat("%timeline")).to_contain_text("finished")
 
 
-def tab_to(page, control):
+def tab_to(page, control, key="Tab"):
     """Go to a control by keys alone."""
     control.wait_for()
     for _ in range(30):
         if control.evaluate("(control) => control === document.activeElement"):
             return
-        page.page.keyboard.press("Tab")
+        page.page.keyboard.press(key)
     pytest.fail(f"Tab does not come to {control}")
 
 
@@ -382,9 +382,11 @@ def test_views_say_that_their_kernel_was_killed_and_keys_alone_go_on_with_what_w
     keys.press("Enter")
     expect(box).to_have_value("")
     gates.open("restarted")
-    expect(chat.get_by_role("group", name="May charge")).to_be_focused()
+    approve = chat.get_by_role("group", name="May charge").get_by_role("button", name="Approve", exact=True)
+    approve.wait_for()
+    expect(box).to_be_focused()
     assert page.violations(chat) == []
-    keys.press("Tab")
+    tab_to(page, approve, "Shift+Tab")
     keys.press("Enter")
     expect(chat.get_by_role("textbox", name="Your answer")).to_be_focused()
     keys.type("the second\n")

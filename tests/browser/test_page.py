@@ -1,16 +1,15 @@
 """The gateway's page, as people meet it in a browser."""
 
 import asyncio
+from datetime import date
 
-import pytest
-from fastapi import FastAPI
 from playwright.sync_api import expect
 from support import planned_agents
-from support.deadlines import BROWSER_DEADLINE_MS, DEADLINE
-from support.gateways import serve_command, serving
+from support.deadlines import DEADLINE
+from support.gateways import serve_command
 from support.jupyter_lab import choose
 
-from agentbook import Agent, OutcomeUnknown, ScriptedModel, ToolCall, gateway, tool, verify, workflow
+from agentbook import Agent, OutcomeUnknown, ScriptedModel, ToolCall, tool, verify, workflow
 from agentbook.gateway import tokens
 
 HOSTILE = "<img src=x onerror=window.hacked=1>"
@@ -63,38 +62,6 @@ def payer(to):
     return Agent("payer", model=ScriptedModel([ToolCall("wire", {"to": to}), f"Paid to {to}"]), tools=[wire])
 
 
-@pytest.fixture
-def visit(browser):
-    """Opens a link in a profile of its own; at the end no page has had an error, or asked another server."""
-    pages, wrong = [], []
-
-    def opened(link, width=1400, **options):
-        page = browser.new_page(viewport={"width": width, "height": 800}, **options)
-        pages.append(page)
-        page.set_default_timeout(BROWSER_DEADLINE_MS)
-        base = link.partition("#")[0]
-        page.on("pageerror", lambda error: wrong.append(str(error)))
-        page.on("console", lambda said: "Content Security Policy" in said.text and wrong.append(said.text))
-        page.on("request", lambda request: request.url.startswith(base) or wrong.append(request.url))
-        page.goto(link)
-        return page
-
-    yield opened
-    for page in pages:
-        page.context.close()
-    assert wrong == []
-
-
-@pytest.fixture
-def served(new_book):
-    """A gateway behind a path."""
-    book, site = new_book(), FastAPI()
-    site.mount("/user/ada/proxy/8080", gateway.app(book))
-    with serving(book, site) as served:
-        served.page = f"{served.url}/user/ada/proxy/8080/"
-        yield served
-
-
 def button(page, name):
     return page.get_by_role("button", name=name, exact=True)
 
@@ -138,7 +105,7 @@ def test_a_run_is_started_steered_answered_and_stopped_across_a_killed_server(ne
             expect(page.get_by_label("message to the run")).to_have_value("and hurry")
             page.get_by_label("message to the run").press("Enter")  # begun before the approval came
             shows(page, "and hurry", ".ab-said:last-child")
-            expect(page.get_by_label("message to the run")).to_be_hidden()
+            expect(page.get_by_label("message to the run")).to_have_value("")
             page.reload()
             choose(button(page, "Approve"))
             shows(page, "Where shall the receipt go?", ".ab-asks")
@@ -411,12 +378,12 @@ def test_a_call_is_approved_with_other_arguments_and_then_edited_and_forked(serv
         return 900
 
     @tool(replay="unsafe", approve=True)
-    def refund(order: int, cents: int, notify: bool = False) -> str:
-        paid.append(cents)
+    def refund(order: int, cents: int, notify: bool = False, cc: str | None = None, day: date | None = None) -> str:
+        paid.append((cents, cc, day))
         return f"Refunded {cents}."
 
     def decide(request):
-        return ToolCall("refund", {"order": 42, "cents": request.messages[-1].output})
+        return ToolCall("refund", {"order": 42, "cents": request.messages[-1].output, "cc": "ada@example.com"})
 
     def answer(request):
         return request.messages[-1].output.splitlines()[-1]  # after the note about the changed arguments
@@ -426,11 +393,16 @@ def test_a_call_is_approved_with_other_arguments_and_then_edited_and_forked(serv
     page = visit(f"{served.page}#/runs/order-42?token={served.token}", 940)
     choose(button(page, "More"))
     choose(button(page, "Edit arguments…"))
-    page.get_by_label("cents", exact=True).fill('"many"')
-    choose(button(page, "Approve with these arguments"))
-    expect(page.locator(".ab-ask [role=alert]")).to_be_visible()
-    shoot(page, "approval-form")
-    page.get_by_label("cents", exact=True).fill("590")
+    for name, wrong, advice, right in [
+        ("cents", "3,000", "Write 3000.", "590"),
+        ("day", "03/01/2027", "Expected a date, such as 2027-03-31, or null.", "2027-03-01"),
+        ("cc", "None", 'Write null, or "None" for the text.', ""),
+    ]:
+        page.get_by_label(name, exact=True).fill(wrong)
+        choose(button(page, "Approve with these arguments"))
+        expect(page.locator(".ab-ask [role=alert]")).to_have_text(f"✗ Invalid {name} {wrong!r}. {advice}")
+        shoot(page, f"approval-form-{name}")
+        page.get_by_label(name, exact=True).fill(right)
     choose(button(page, "Approve with these arguments"))
     shows(page, "Refunded 590.", ".ab-entry.ab-agent")
 
@@ -439,7 +411,9 @@ def test_a_call_is_approved_with_other_arguments_and_then_edited_and_forked(serv
     page.get_by_role("textbox", name="Result").fill("5900")
     shoot(page, "edit-and-fork")
     button(page, "Fork").dblclick()
-    expect(page.locator(".ab-held :is(ins, del)")).to_have_text(["cents=5900", "cents=590"])
+    expect(page.locator(".ab-held :is(ins, del)")).to_have_text(
+        ["cents=5900", 'cc="ada@example.com"', 'cents=590, cc=null, day="2027-03-01"']
+    )
     expect(button(page, "Pretend it returned…")).to_be_enabled()
     shoot(page, "held-call")
     choose(button(page, "Pretend it returned…"))
@@ -451,4 +425,4 @@ def test_a_call_is_approved_with_other_arguments_and_then_edited_and_forked(serv
     shoot(page, "comparison")
     button(page, "Back to the original").click()
     shows(page, "Refunded 590.", ".ab-entry.ab-agent")
-    assert (paid, len(served.book.runs())) == ([590], 2)
+    assert (paid, len(served.book.runs())) == ([(590, None, date(2027, 3, 1))], 2)

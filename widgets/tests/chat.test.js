@@ -344,7 +344,7 @@ test("a fork's held call is shown as text", () => {
   assert.deepEqual([el.querySelector(".ab-held ins").textContent, el.querySelector("img")], [HOSTILE, null]);
 });
 
-test("an approval's form sends only the changed arguments, as JSON", () => {
+test("an approval's form sends only the changed arguments, as they were typed", () => {
   const field = (name, text, more) => ({ name, label: name, text, choices: [], ...more });
   const fields = [
     field("to", "ada"),
@@ -358,7 +358,7 @@ test("an approval's form sends only the changed arguments, as JSON", () => {
   el.querySelector(".ab-ask textarea").value = "12";
   el.querySelector(".ab-ask select").value = "true";
   button(el, "Approve with these arguments").click();
-  assert.deepEqual(model.last("edit_arguments").changes, { to: '"12"', urgent: "true" });
+  assert.deepEqual(model.last("edit_arguments").changes, { to: "12", urgent: "true" });
 });
 
 test("a hint follows the buttons, and its option can be copied", () => {
@@ -452,15 +452,109 @@ test("a second click or a repeated key does not confirm the form that the first 
   assert.equal(model.last("resolve").outcome, "happened");
 });
 
-test("a card in which somebody writes stays when another one comes", () => {
-  const { model, el } = open({ asks: [halt] });
+const type = (field, text) => {
+  field.value = text;
+  field.dispatchEvent(new dom.window.Event("input", { bubbles: true }));
+  return field;
+};
+const cents = { name: "cents", label: "cents", text: "6000", is_json: true, choices: [] };
+const editable = (subject, fields = [cents]) => ({
+  ...approval(subject),
+  buttons: [
+    offer("Approve", "approve"),
+    offer("Edit…", "edit_arguments", { form: { confirm: "Approve these", arguments: fields }, is_further: true }),
+  ],
+});
+const editCents = (el, text) => {
+  button(el, "Edit…").click();
+  return type(el.querySelector(".ab-ask .ab-field"), text);
+};
+
+test("a field keeps its text, focus and caret while requests change, move and disappear", () => {
+  const mine = editable("a");
+  const { model, el } = open({ asks: [mine, approval("b")] });
+  editCents(el, "100").setSelectionRange(1, 2);
+  const reworded = { ...mine, title: "Another reason", detail: "Until noon." };
+  const otherForm = editable("a", [{ ...cents, name: "fee", label: "fee" }, cents]);
+  for (const asks of [[approval("c"), approval("b"), mine], [], [mine], [reworded], [otherForm]]) {
+    model.tell({ type: "asks", asks });
+    const { value, selectionStart, selectionEnd } = document.activeElement;
+    assert.deepEqual([value, selectionStart, selectionEnd], ["100", 1, 2]);
+  }
+  button(el, "Approve these").click();
+  assert.deepEqual(model.last("edit_arguments").changes, { cents: "100" });
+});
+
+test("a request that has gone stays only with typed text, until that is discarded", () => {
+  const wait = timers();
+  const { model, el } = open({ asks: [halt, editable("a")] });
   button(el, "It failed…").click();
-  el.querySelector(".ab-ask input").value = "no credit";
-  model.tell({ type: "asks", asks: [{ ...halt, subject: "other" }, halt] });
-  assert.equal(el.querySelectorAll(".ab-ask").length, 2);
-  assert.equal(el.querySelectorAll(".ab-ask")[1].querySelector("input").value, "no credit");
+  type(el.querySelector(".ab-ask input"), "no credit");
+  button(el, "Edit…").click();
   model.tell({ type: "asks", asks: [] });
+  wait();
+  assert.equal(el.querySelectorAll(".ab-ask").length, 1);
+  assert.equal(el.querySelector(".ab-ask input").value, "no credit");
+  button(el, "Discard").click();
   assert.equal(el.querySelector(".ab-ask"), null);
+});
+
+test("Approve in another view shows a pending edit, and approves the original only after Back", () => {
+  const first = open({ asks: [editable("a")] });
+  const { model, el } = open({ asks: [editable("a")] });
+  editCents(first.el, "1");
+  button(el, "Approve").click();
+  assert.deepEqual([model.last("approve"), document.activeElement.value], [undefined, "1"]);
+  press(document.activeElement, "Escape", { isComposing: true });
+  assert.equal(document.activeElement.value, "1");
+  press(document.activeElement, "Escape");
+  assert.deepEqual([document.activeElement.textContent, document.activeElement.hidden], ["Edit…", false]);
+  button(el, "Approve").click();
+  assert.equal(model.last("approve").subject, "a");
+});
+
+test("an edit that is refused, at once or later by the run, is still in its form", () => {
+  const { model, el } = open({ asks: [editable("a")] });
+  editCents(el, "12,50");
+  button(el, "Approve these").click();
+  model.tell({ type: "asks", asks: [] });
+  model.tell({ type: "error", id: model.last("edit_arguments").id, message: "Try again." });
+  assert.equal(el.querySelector(".ab-ask .ab-field").value, "12,50");
+  button(el, "Approve these").click();
+  model.tell({ type: "done", id: model.last("edit_arguments").id });
+  assert.equal(el.querySelector(".ab-ask"), null);
+  model.tell({ type: "asks", asks: [{ ...editable("a"), detail: "Write 12.50." }] });
+  assert.deepEqual([el.querySelector(".ab-ask .ab-field").value, button(el, "Approve")], ["12,50", undefined]);
+});
+
+test("the form of a fork keeps its text and the focus when its entry is drawn again", async () => {
+  const said = (text) => entry(1, text, { kind: "person", position: "1" });
+  for (const drawn of [said, (text) => row(2, text)]) {
+    const { model, el } = open({ entries: [drawn("before")] });
+    if (drawn !== said) {
+      el.querySelector(".ab-opens").open = true;
+      await toggled(el);
+    }
+    el.querySelector(".ab-fork").click();
+    model.tell({ type: "done", id: model.last("edit").id, field: cents });
+    type(document.activeElement, "1");
+    model.tell({ type: "entry", entry: drawn("after") });
+    assert.equal(document.activeElement.value, "1");
+    await pause(5);
+    assert.equal(document.activeElement.value, "1");
+  }
+});
+
+test("the box loses only the text that was stored, even if the reply is lost", () => {
+  const { model, el, close } = open();
+  press(write(el, "first"), "Enter");
+  const field = write(el, "firstsecond");
+  model.tell({ type: "done", id: model.last("say").id });
+  assert.equal(field.value, "second");
+  press(field, "Enter");
+  close();
+  const queue = [{ id: model.last("say").request, mode: "steer", text: "second", state: "done" }];
+  assert.equal(open({ queue }).el.querySelector("textarea").value, "");
 });
 
 test("a message that nobody has read can be withdrawn", () => {
