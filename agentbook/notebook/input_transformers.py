@@ -1,4 +1,5 @@
-"""The input transformers, which rewrite a cell before IPython runs it."""
+# pyright: basic
+"""The input transformers, which rewrite a cell before IPython runs it. IPython's own are untyped."""
 
 from __future__ import annotations
 
