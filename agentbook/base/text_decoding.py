@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import tokenize
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -42,6 +43,11 @@ def decoded(data: bytes) -> DecodedText | None:
         >>> decoded(b"12 \\x80")
         DecodedText(text='12 €', guess='Windows-1252')
     """
+    with suppress(UnicodeDecodeError):  # valid UTF-8 needs no guess
+        text = data.decode("utf-8-sig")
+        if "\0" not in text:
+            return DecodedText(text, None)
+
     import chardet  # lazy: it takes 0.1 s
 
     if not hasattr(chardet, "EncodingEra"):  # Colab brings version 5, which `requests` imports
@@ -54,11 +60,9 @@ def decoded(data: bytes) -> DecodedText | None:
         no_match_encoding=None,
     )["encoding"]
     if encoding is None:
-        # chardet takes ASCII for binary data if control characters separate its fields, as in a FIX message.
-        return DecodedText(data.decode(), None) if data.isascii() and b"\0" not in data else None
+        return None
     text = data.decode(encoding, "replace")  # only the last character can be invalid, if the data is truncated
-    is_certain = encoding.lower() in _UNICODE or text.encode() == data
-    return DecodedText(text, None if is_certain else encoding)
+    return DecodedText(text, None if encoding.lower() in _UNICODE else encoding)
 
 
 def utf8_text(data: bytes, name: str) -> str:

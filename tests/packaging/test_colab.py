@@ -63,9 +63,11 @@ def test_a_notebook_runs_without_a_restart_and_its_widgets_answer(colab):
     assert kernel.until(lambda: [each for each in kernel.told(widgets[0]) if each["type"] == "snapshot"])
 
 
-def test_reading_bytes_as_text_asks_for_a_restart(colab):
+def test_only_a_guess_of_an_encoding_asks_for_a_restart(colab):
     kernel, _, _ = colab
-    cell = kernel.execute("from agentbook.base.text_decoding import decoded; decoded(b'text')")
+    kernel.execute("from agentbook.base.text_decoding import decoded")
+    assert "'12 €'" in kernel.value("decoded('12 €'.encode())")
+    cell = kernel.execute("decoded('12 €'.encode('cp1252'))")
     assert "Restart the kernel" in kernel.reply(cell.message, 0)["evalue"]
 
 

@@ -80,6 +80,8 @@ _ERROR_FIELDS = frozenset({"error", "raised", "cause", "problem", "interrupted"}
 _ENDING_FIELDS = _ERROR_FIELDS | {"output"}
 
 _DATA_URL = re.compile(r"data:[^,]{0,200};base64,")
+_MAYBE_TEXT_URL = re.compile(r'data:(?!image/|audio/|video/|application/pdf)[^,"]{0,200};base64,')
+_WIDE_ENCODINGS = {"utf-16-le": 2, "utf-16-be": 2, "utf-32-le": 4, "utf-32-be": 4}
 _BINARY = ("bytes", "bytearray", "numpy.array", "arrow.ipc")
 
 _BLOCK = 2**20
@@ -139,7 +141,8 @@ class Redactor:
         if not self._refresh():
             return data
         text = data.decode()
-        if '"base64"' not in text and not any(secret.may_be_in(text) for secret in self._secrets.values()):
+        has_bytes = '"base64"' in text or _MAYBE_TEXT_URL.search(text)
+        if not has_bytes and not any(secret.may_be_in(text) for secret in self._secrets.values()):
             return data
         fields = cast("Fields", from_json(data))
         clean = dict(fields)
@@ -241,13 +244,14 @@ class Redactor:
     def _embedded(self, text: str) -> str:
         """Redact the file in a data URL. A placeholder within its base64 would make the whole file unreadable."""
         head = _DATA_URL.match(text)
-        if head is None or self._text(text) == text:
+        if head is None or (not _MAYBE_TEXT_URL.match(text) and self._text(text) == text):
             return text
         try:
             data = base64.b64decode(text[head.end() :], validate=True)
         except ValueError:
             return text
-        return head[0] + bytes_to_text(self._bytes(data, None))
+        clean = self._bytes(data, None)
+        return text if clean == data else head[0] + bytes_to_text(clean)
 
     def _redact_serialized(self, stored: Fields, kind: JsonValue) -> JsonValue:
         """Redact a serialized non-JSON value in a way that keeps it decodable."""
@@ -282,7 +286,7 @@ class Redactor:
             encoding = "utf-32-le", "surrogatepass"
         text = data.decode(*encoding)
         if dtype is None:
-            return self._text(text).encode(*encoding)
+            return self._wide_text(self._text(text).encode(*encoding))
 
         def asterisks(found: re.Match[str]) -> str:
             secret_size = len(found[0].encode(*encoding))
@@ -292,6 +296,18 @@ class Redactor:
         for secret in self._secrets.values():
             text = secret.replaced(text, asterisks)
         return text.encode(*encoding)
+
+    def _wide_text(self, data: bytes) -> bytes:
+        """Redact bytes as UTF-16 and UTF-32, in which a model reads them too."""
+        if b"\0" not in data:
+            return data
+        for encoding, width in _WIDE_ENCODINGS.items():
+            if any(secret.may_be_encoded_in(data, encoding) for secret in self._secrets.values()):
+                end = len(data) - len(data) % width
+                with contextlib.suppress(UnicodeDecodeError):  # it has another of these encodings
+                    text = self._text(data[:end].decode(encoding, "surrogatepass"))
+                    data = text.encode(encoding, "surrogatepass") + data[end:]
+        return data
 
 
 class LocalRedactor(Redactor):
@@ -456,6 +472,9 @@ class _Secret:
 
     def may_be_in(self, text: str) -> bool:
         return any(map(text.__contains__, self._probes))
+
+    def may_be_encoded_in(self, data: bytes, encoding: str) -> bool:
+        return self._probes[0].encode(encoding) in data
 
     def is_in_utf8(self, data: bytes) -> bool:
         if not any(probe.encode() in data for probe in self._probes):

@@ -212,3 +212,13 @@ def test_log_record_with_mismatched_arguments_is_redacted(number):
     notices.guard_log(redactor.text)
     record = logging.getLogRecordFactory()("any", logging.WARNING, "", 0, "%s %d", ("sk-in-an-address", number), None)
     assert "«redacted: KEY»" in record.getMessage()
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-be"])
+def test_a_secret_is_redacted_in_bytes_and_files_of_wide_text(secrets, encoding):
+    def forms(text):
+        data = text.encode(encoding)
+        return [codec.encode(data), f"data:text/plain;base64,{base64.b64encode(data).decode()}"]
+
+    for dirty, clean in zip(forms("Zoë: sk-12345678\r\n"), forms("Zoë: «redacted: KEY0»\r\n"), strict=True):
+        assert json.loads(secrets.encoded(json.dumps({"output": dirty}).encode())) == {"output": clean}
