@@ -132,7 +132,7 @@ def test_an_edited_message_opens_a_fork_in_the_card_with_a_way_back(talk):
     comm = start(talk, "greeter", "forked")
     until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
     assert ask(talk, comm, type="edit", position="")["field"]["text"] == "forked"
-    fork = ask(talk, comm, type="fork", position="", value='"edited"', request="one")["run"]
+    fork = ask(talk, comm, type="fork", position="", value="edited", request="one")["run"]
     found = until_chat(talk, comm, lambda now: "You said: edited" in texts(now))
     assert (found["head"]["run"], found["frame"]["original"]) == (fork, "forked")
     *_, reply = (entry["position"] for entry in found["entries"] if entry["kind"] == "model")
@@ -273,7 +273,7 @@ def test_a_wrong_answer_is_refused_in_the_chat_and_the_question_stays_open(talk)
     subject = until_chat(talk, comm, lambda now: now["asks"])["asks"][0]["subject"]
     refused = ask(talk, comm, type="answer", subject=subject, text="many")
     assert refused["type"] == "error"
-    assert refused["message"].startswith("OperationRejected: ")
+    assert refused["message"] == "Invalid answer 'many'. Expected a whole number."
     assert chat(talk, comm)["asks"]
     assert ask(talk, comm, type="answer", subject=subject, text="7")["type"] == "done"
     ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")

@@ -4,7 +4,8 @@ import functools
 import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
+from decimal import Decimal
 
 import openai
 import pytest
@@ -16,7 +17,7 @@ from support.processes import wait_until
 from support.providers.script import Answer, Call
 from support.providers.server import ModelServer
 
-from agentbook import AgentbookWarning, ConfigError, FunctionAgent, journaled, journaled_tools, tool
+from agentbook import AgentbookWarning, ConfigError, FunctionAgent, OperationRejected, journaled, journaled_tools, tool
 from agentbook.adapters.any_library.advice import wrapping
 
 NOTE = 'A reviewer changed these arguments before the call: {"cents": 5}'
@@ -183,6 +184,30 @@ def test_an_edited_calls_result_tells_the_model(book, server, returned, received
         wait_until(book.pending)
         book.get("r").approve(book.pending()[0].subject, arguments={"cents": 5})
         assert [first.result(DEADLINE), cell()] == [received, received]
+
+
+def test_the_approval_of_a_wrapped_tool_stays_open_if_a_type_refuses_its_edit(book, server):
+    def pay(euros: Decimal):
+        return str(euros)
+
+    [pay] = journaled_tools([pay], approve=["pay"])
+    server.say(calls(("pay", {"euros": 9})))
+
+    def cell():
+        with journaled("r", book=book):
+            ask(server, {"name": "pay"})
+            return pay(9)
+
+    with ThreadPoolExecutor() as pool:
+        paying = pool.submit(cell)
+        wait_until(book.pending)
+        subject = book.pending()[0].subject
+        with suppress(OperationRejected):  # unless the machine is too slow for the sender's wait
+            book.get("r").approve(subject, arguments={"euros": "12,50"})
+        wait_until(book.pending)
+        assert "euros: Input should be a valid decimal" in book.pending()[0].cause
+        book.get("r").approve(subject, arguments={"euros": "12.50"})
+        assert paying.result(DEADLINE).endswith("12.50")
 
 
 def test_a_wrapper_that_has_asked_for_the_approval_may_call_the_declared_tool(book, server):

@@ -71,11 +71,8 @@ def in_sub_agent(book):
         return str(request.messages[-1].output) if request.messages[1:] else ToolCall("count", {})
 
     async def delegate(request):
-        return (
-            request.messages[-1].output
-            if request.messages[1:]
-            else ToolCall("clerk", dict.fromkeys(clerk.schema["properties"], "Go."))
-        )
+        task = dict.fromkeys(clerk.schema["properties"], "Go.")
+        return request.messages[-1].output if request.messages[1:] else ToolCall("clerk", task)
 
     clerk = sub_agent("clerk", "Counts.", Agent("clerk", model=echo, tools=[count]))
     return book.start(Agent("shop", model=delegate, tools=[clerk]), "Go.")
