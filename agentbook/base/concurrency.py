@@ -9,6 +9,18 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any
 
+from agentbook.base.errors import ConfigError
+
+
+def refuse_patched_asyncio() -> None:
+    """Raise `ConfigError` if asyncio does not know the calling task. Each timeout would raise an obscure error."""
+    if asyncio.current_task() is None:
+        raise ConfigError(
+            "asyncio has lost track of its tasks, as it does after nest_asyncio.apply() on Python 3.14 and later. "
+            "Remove that call, or the library that makes it, and restart the kernel or the program. agentbook does "
+            "not need nest_asyncio, and a notebook can use `await` in place of asyncio.run()."
+        )
+
 
 async def for_each[T](items: Collection[T], limit: int, action: Callable[[T], Awaitable[None]]) -> None:
     """Apply `action` to each item in order, in at most `limit` tasks. The first error cancels the others."""

@@ -17,6 +17,7 @@ from agentbook.base.errors import ConfigError, FormatVersion
 _ROOT = re.compile(r"[A-Za-z0-9_-]{1,64}(--try\d{1,9})?\Z")
 _ANY_RUN = re.compile(r"[A-Za-z0-9_~-]{1,512}\Z")
 _TYPE = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
+_NAME_RULE = "1 to 64 ASCII letters, digits, '-' or '_'"
 _ROW_RESTART = re.compile(r"\A([\w-]+-[0-9a-f]{20})--again(\d+)(?=[.~]|--try|\Z)")
 _LATER_TRY = re.compile(r"(.+)--try([2-9]|[1-9]\d{1,8})")
 _VERSION = re.compile(r"[A-Za-z0-9.+!]{1,64}")
@@ -95,7 +96,7 @@ def check_run_id(run: object) -> str:
     """Return `run` if it is a valid id for a root run, and raise `ConfigError` otherwise."""
     if not isinstance(run, str) or not _ROOT.match(run):
         raise ConfigError(
-            f"Invalid run id {run!r}: expected 1 to 64 letters, digits, '-' or '_' ('~' is reserved for sub-agents). "
+            f"Invalid run id {run!r}: {_not_ascii(run)}expected {_NAME_RULE} ('~' is reserved for sub-agents). "
             "Put free text in title=… or labels=…"
         )
     return run
@@ -103,15 +104,20 @@ def check_run_id(run: object) -> str:
 
 def check_any_run_id(run: object) -> str:
     if not isinstance(run, str) or not _ANY_RUN.match(run):
-        raise ConfigError(f"Invalid run id {run!r}: expected letters, digits, '-', '_' and, in child runs, '~'.")
+        raise ConfigError(f"Invalid run id {run!r}: expected ASCII letters, digits, '-', '_' and, in child runs, '~'.")
     return run
 
 
-def check_name(what: str, name: str) -> str:
+def check_name(what: str, name: str, advice: str = "") -> str:
     """Return `name` if it is valid as a subject token, and raise `ConfigError` otherwise. `what` labels the error."""
     if not _TYPE.match(name):
-        raise ConfigError(f"Invalid {what} name {name!r}: expected 1 to 64 letters, digits, '-' or '_'.")
+        raise ConfigError(f"Invalid {what} name {name!r}: {_not_ascii(name)}expected {_NAME_RULE}.{advice}")
     return name
+
+
+def _not_ascii(name: object) -> str:
+    """Return a clause about the first character that is not ASCII, which may well be a letter, or an empty string."""
+    return next((f"{character!r} is not ASCII; " for character in str(name) if not character.isascii()), "")
 
 
 def text_token(text: str) -> str:

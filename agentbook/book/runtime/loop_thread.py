@@ -24,6 +24,7 @@ from types import FrameType
 from typing import Any
 
 from agentbook.base import system
+from agentbook.base.concurrency import refuse_patched_asyncio
 from agentbook.base.errors import JournalUnavailable, UsageError
 from agentbook.base.notices import notify
 from agentbook.base.optional_libraries import ipython_shell
@@ -106,6 +107,7 @@ class LoopThread:
     async def _while_open[T](self, work: Coroutine[Any, Any, T]) -> T:
         try:
             with contextlib.closing(work):  # it may never start
+                refuse_patched_asyncio()
                 return await work
         except (JournalUnavailable, NotConnected):
             if self.closing:

@@ -21,7 +21,7 @@ def test_root_run_id_may_be_up_to_64_letters_digits_dashes_and_underscores(run: 
 
 @pytest.mark.parametrize("run", ["", "x" * 65, "a b", "a.b", "a~b", "a*", ">", "ä", "a\n", "a/b"])
 def test_invalid_root_run_id_is_rejected(run: str) -> None:
-    with pytest.raises(ConfigError, match="1 to 64 letters") as caught:
+    with pytest.raises(ConfigError, match="1 to 64 ASCII letters") as caught:
         ids.check_run_id(run)
     assert repr(run) in str(caught.value)
 
@@ -92,3 +92,8 @@ def test_an_idempotency_key_fits_a_header_and_names_one_step(name: str) -> None:
     assert ids.subject_of(key, "may") == subject
     if re.fullmatch(r"[ -~]*[!-~]", name):
         assert key == f"8b3540ca6c07aa53.{subject}"
+
+
+def test_a_letter_that_is_not_ascii_is_named() -> None:
+    with pytest.raises(ConfigError, match="tool name 'überweisen': 'ü' is not ASCII"):
+        ids.check_name("tool", "überweisen")

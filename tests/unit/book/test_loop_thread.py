@@ -4,6 +4,9 @@ import asyncio
 import gc
 import inspect
 
+import pytest
+
+from agentbook import ConfigError
 from agentbook.book.runtime.loop_thread import LoopThread
 
 
@@ -25,5 +28,15 @@ def test_work_whose_task_is_cancelled_before_it_starts_is_closed():
         thread.call(asyncio.sleep, 0)
         gc.collect()
         assert inspect.getcoroutinestate(work) == inspect.CORO_CLOSED
+    finally:
+        thread.close()
+
+
+def test_nest_asyncio_is_named_if_asyncio_has_lost_the_current_task(monkeypatch):
+    thread = LoopThread("test")
+    try:
+        monkeypatch.setattr(asyncio, "current_task", lambda: None)  # what that package causes, and cannot undo
+        with pytest.raises(ConfigError, match=r"nest_asyncio\.apply"):
+            thread.call(asyncio.sleep, 0)
     finally:
         thread.close()

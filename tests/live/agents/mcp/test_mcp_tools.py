@@ -212,6 +212,13 @@ def test_http_client_reconnects_after_a_server_restart(shop, web):
     assert "charged c" in str(paid.output)
 
 
+def test_an_entry_of_a_clients_configuration_starts_its_command_with_its_variables_and_folder(tmp_path):
+    code = "import os, sys; sys.exit(os.environ['A'] + os.environ['B'] + os.path.basename(os.getcwd()))"
+    entry = {"command": sys.executable, "args": ["-c", code], "env": {"A": "1", "B": "2"}, "cwd": str(tmp_path)}
+    with pytest.raises(ConfigError, match=f"13{tmp_path.name}"):
+        mcp_tools(entry, env={"B": "3"})
+
+
 def test_listing_errors_report_their_cause(web):
     with pytest.raises(ConfigError, match=r"Unknown tool refund: .* has "):
         mcp_tools(web.url, only=["refund"])
