@@ -17,6 +17,7 @@ from typing import Any, cast
 from pydantic import JsonValue
 
 from agentbook.base import codec
+from agentbook.base.codec.scalars import escape_surrogates
 from agentbook.base.ids import call_key, step_key
 from agentbook.base.state.folders import without_internal
 from agentbook.durable.journal.block_steps import discards_reply, is_rejection
@@ -633,7 +634,12 @@ def _read_rejection(event: Event) -> None:
     event.start = Event(event.record, event.claim, "started", call, event.name, stored["input"])
     event.kind = "failed"
     event.value = None
-    event.error = ErrorInfo(type=stored["why"], message=stored["message"])
+    event.error = _error_of(stored["why"], stored["message"])
+
+
+def _error_of(kind: str, message: JsonValue) -> ErrorInfo:
+    """Read an error from a step's value, in which a message with half a surrogate pair is no plain string."""
+    return ErrorInfo(type=kind, message=escape_surrogates(codec.plain(message)))
 
 
 def _from_adapter(role: Role, value: JsonValue) -> _Outcome:
@@ -647,5 +653,5 @@ def _from_adapter(role: Role, value: JsonValue) -> _Outcome:
     if not role.form:
         return "returned", value, None
     if stored["error"]:
-        return "failed", None, ErrorInfo(**stored["error"])
+        return "failed", None, _error_of(stored["error"]["type"], stored["error"]["message"])
     return "returned", stored["output"], None

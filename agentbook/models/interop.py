@@ -5,7 +5,7 @@ Importing this module needs the ``models`` extra.
 
 from agentbook.base.prices import usage_of
 from agentbook.models.context_window import MAX_RESULT_CHARACTERS, truncated
-from agentbook.models.messages import arguments_of
+from agentbook.models.messages import arguments_of, well_formed
 from agentbook.models.metering import Meter, http_clients
 from agentbook.models.plain_values import readable
 from agentbook.models.provider import has_remote_tools, parts_of_model
@@ -20,6 +20,7 @@ from agentbook.models.provider_messages import (
     recordable_message,
     recordable_request,
     response_of,
+    sendable,
     sent_of,
     text_of,
 )
@@ -44,8 +45,10 @@ __all__ = [
     "recordable_request",
     "response_of",
     "secrets_of",
+    "sendable",
     "sent_of",
     "text_of",
     "truncated",
     "usage_of",
+    "well_formed",
 ]

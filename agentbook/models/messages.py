@@ -24,7 +24,9 @@ from pydantic import (
 from pydantic_core import from_json
 
 from agentbook.base import codec
+from agentbook.base.codec.scalars import is_text
 from agentbook.base.errors import ConfigError, ModelError
+from agentbook.base.nested_values import with_leaves
 from agentbook.durable.calls.tool_call_types import ToolCall
 from agentbook.durable.journal.records import ErrorInfo, Interruption
 
@@ -165,15 +167,17 @@ def with_detected_type(url: str) -> str | None:
 
 
 def well_formed[T](value: T) -> T:
-    """Make a string or JSON value valid UTF-8: join surrogate pairs, and replace lone surrogates with U+FFFD."""
-    result: object = value
-    if isinstance(result, str) and not result.isascii():
-        result = result.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
-    elif isinstance(result, list):
-        result = [well_formed(item) for item in cast("list[object]", result)]
-    elif isinstance(result, dict):
-        result = {well_formed(key): well_formed(item) for key, item in cast("dict[object, object]", result).items()}
-    return cast("T", result)
+    """Make the strings in a value valid UTF-8: join surrogate pairs, and replace lone surrogates with U+FFFD.
+
+    A value that needs no change is returned itself. Containers, dataclasses and models are copied, not modified.
+    """
+    return with_leaves(value, _well_formed_text)
+
+
+def _well_formed_text(leaf: object) -> object:
+    if not isinstance(leaf, str) or leaf.isascii() or is_text(leaf):
+        return leaf
+    return leaf.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
 
 
 class ProviderData(_Message):
