@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 from agentbook.base.errors import UsageError
 from agentbook.base.ids import row_of, try_number
 from agentbook.base.optional_libraries import loaded_class, require_pandas
-from agentbook.book.batches.batch import scores_of
+from agentbook.book.batches.batch import EMPTY, scores_of
 from agentbook.book.batches.rows import EXPORTS_ORIGINALS
+from agentbook.models.messages import well_formed
 from agentbook.views.batch.card import BatchCard
 from agentbook.views.batch.results import BatchRow, Results, digest_of
 from agentbook.views.words import joined, plural
@@ -77,7 +78,7 @@ def _record(row: BatchRow, before: BatchRow) -> dict[str, object]:
         column = f"score_{name}" if name in _COLUMNS else name
         record[f"{column}_before"] = earlier.get(name)
         record[column] = later.get(name)
-    return record
+    return well_formed(record)
 
 
 def kind_of(value: object) -> str | None:
@@ -158,6 +159,8 @@ def _rows_of_table(table: Any) -> Iterator[tuple[object, object, BatchRow]]:
     repetitions = table["repetition"] if "repetition" in table.columns else [1] * len(table)
     columns = [table[name].tolist() for name in _COLUMNS]
     for label, repetition, value, output, status, error, run in zip(table.index, repetitions, *columns, strict=True):
+        if status == EMPTY:
+            continue
         # pandas may have turned None into NaN.
         row = BatchRow(str(run), value, repetition, status, output if status == "completed" else None)
         row.error = error if isinstance(error, str) else None

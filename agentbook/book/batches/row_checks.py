@@ -13,6 +13,7 @@ from agentbook.base.edited_parts import ChangedRead, TryReason
 from agentbook.base.ids import OPENING
 from agentbook.base.notices import first_few, loading_display
 from agentbook.book.batches.batch import Batch
+from agentbook.book.batches.input_rows import with_none
 from agentbook.book.checking import CheckResult, check, review
 from agentbook.book.runtime.core import Core
 from agentbook.book.tries import CurrentCode
@@ -44,11 +45,14 @@ class _RowChecks:
         self._batch = batch
         self._code = code
         self._reads = reads
+        # A row that has started with NaN keeps its answer, although a model would now read null there.
+        self._with_nan = {row.run for row in batch.rows if with_none(row.input) is not row.input}
         self.verdicts: dict[str, CheckResult] = {}
 
     async def _check(self, run: RunSnapshot, *, requests: bool = True) -> CheckResult:
         loading_display.set(nullcontext)  # the batch shows its own progress
         pace = self._batch.pace.wait
+        requests = requests and run.run not in self._with_nan
         return await check(
             self._core, run, self._code, OPENING, reads=self._reads, requests=requests, before_reads=pace
         )
@@ -158,7 +162,7 @@ def refuse_doubts(batch: Batch) -> None:
     """Raise `AnswerInDoubt` if `check_rows` has found rows about which the user must decide."""
     tally = batch.tally
     if tally.doubts:
-        positions = [str(position) for position, row in enumerate(batch.rows) if row.run in tally.doubts]
+        positions = [str(position) for position, row in enumerate(batch.all_rows) if row.run in tally.doubts]
         rows = f"{len(tally.doubts):,} of {len(batch.rows):,} rows of batch {batch.name!r}"
         subject = f"In {rows} (at {first_few(positions, _MOST_SENTENCES)}), the answer"
         raise reviews.refusal(subject, list(tally.doubts), tally.all_doubts, _OPTIONS)

@@ -35,6 +35,13 @@ class Saved(NamedTuple):
     seconds: float = 0
 
 
+class AsPassed(NamedTuple):
+    """A row before its empty cells became None. Earlier versions have started its run with this id and input."""
+
+    run: str = ""
+    input: object = None
+
+
 @dataclass(slots=True)
 class BatchRow:
     """One run of a batch. It has the columns that `Book.map` documents; `status` is None until it is known.
@@ -53,6 +60,7 @@ class BatchRow:
         saved: For a case, what its reused calls took when they were made.
         held_tool: For a case, the tool whose call has ended it, because that needed an approval.
         case: The name of an evaluation's case, whose expected output is `expected`.
+        label: The row's label in the table of inputs, or the name of its case.
     """
 
     run: str
@@ -81,6 +89,9 @@ class BatchRow:
     saved: Saved = field(default_factory=Saved)
     before: BatchRow | None = None
     has_other_result: bool = False
+    as_passed: AsPassed = field(default_factory=AsPassed)
+    label: object = None
+    is_empty: bool = False
 
     @property
     def tokens(self) -> int | None:

@@ -118,7 +118,7 @@ class Order:
 @pytest.mark.parametrize(
     "inputs",
     [
-        [2**60 + 1, 0.5, float("nan"), None],
+        [2**60 + 1, 0.5, None],
         [datetime(2025, 1, 1, tzinfo=UTC), None],
         [timedelta(1), None],
         [Order({"a", "b"}), {"a": (b"1", float("nan"))}, "bad", "long " * 100_000],
