@@ -17,10 +17,10 @@ def with_leaves[T](value: T, replace: Callable[[Any], object]) -> T:
 
     Only the objects around a replaced leaf are copied. If `replace` returns each leaf itself, the result is `value`.
     """
-    return _Walk(replace).visit(value)
+    return _LeafReplacer(replace).visit(value)
 
 
-class _Walk:
+class _LeafReplacer:
     def __init__(self, replace: Callable[[Any], object]) -> None:
         self._replace = replace
         self._results: dict[int, object] = {}

@@ -28,7 +28,7 @@ class ServerEntry(NamedTuple):
     headers: Mapping[str, str] = {}
 
 
-class _Entry(BaseModel, extra="allow", coerce_numbers_to_str=True):
+class _ClientEntry(BaseModel, extra="allow", coerce_numbers_to_str=True):
     """An entry as desktop clients and editors write it."""
 
     command: str = ""
@@ -72,7 +72,7 @@ def _read_entry(fields: Mapping[str, Any]) -> ServerEntry:
         calls = " or ".join(f"mcp_tools(config{path})" for path in inner)
         raise ConfigError(f"This is a configuration of MCP servers. Pass one server's entry: {calls}.")
     try:
-        entry = _Entry.model_validate(dict(fields))
+        entry = _ClientEntry.model_validate(dict(fields))
     except ValidationError as error:
         faults = (f"{'.'.join(map(str, fault['loc']))}: {fault['msg']}" for fault in error.errors())
         raise ConfigError(f"Invalid MCP server entry: {'; '.join(faults)}.") from None
@@ -85,7 +85,7 @@ def _read_entry(fields: Mapping[str, Any]) -> ServerEntry:
     return ServerEntry(command, entry.url, entry.cwd, entry.env, entry.headers)
 
 
-def _refuse_client_features(entry: _Entry) -> None:
+def _refuse_client_features(entry: _ClientEntry) -> None:
     """Refuse what only the entry's own client would apply. To ignore a key such as ``disabledTools`` is not safe."""
     unknown = [key for key, value in (entry.model_extra or {}).items() if value]
     if unknown:
