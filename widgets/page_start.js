@@ -9,16 +9,6 @@ const random = () =>
 // Truncate between words: a partial secret would not be recognized, and so would not be redacted.
 const titleOf = (text) => text.trim().match(/^.{1,100}(?!\S)/u)?.[0];
 
-// Pass JSON through as typed, so that large numbers stay exact. Encode anything else as a string.
-function asJson(text) {
-  try {
-    JSON.parse(text);
-    return text;
-  } catch {
-    return JSON.stringify(text || null);
-  }
-}
-
 export class StartForm {
   /** @param {(run: string) => void} started */
   constructor(started) {
@@ -84,11 +74,10 @@ export class StartForm {
   async start() {
     const run = (this.run ??= `${this.agent.value.slice(0, 40)}-${random()}`);
     const ofAgent = this.talks && { conversation: this.conversation.checked, title: titleOf(this.input.value) };
-    const fields = { run_id: run, agent: this.agent.value, ...ofAgent };
-    const input = this.talks ? JSON.stringify(this.input.value) : asJson(this.input.value);
+    const fields = { run_id: run, agent: this.agent.value, input: this.input.value || null, typed: !this.talks };
     this.error.textContent = "";
     try {
-      await request("runs", `{"input":${input},${JSON.stringify(fields).slice(1)}`);
+      await request("runs", JSON.stringify({ ...fields, ...ofAgent }));
       unsent().delete(StartForm);
       if (this.root.isConnected) this.started(run);
     } catch (problem) {
