@@ -165,7 +165,8 @@ class Needs {
     for (const [run, { node, asks }] of this.requests) {
       if (lines.some((line) => line.run === run)) continue;
       // A run that the filter hides may still be waiting.
-      const isOver = this.dashboard.lines.some((line) => line.run === run && line.asks.length === 0);
+      const listed = this.dashboard.lines.find((line) => line.run === run);
+      const isOver = listed ? listed.asks.length === 0 : !this.dashboard.selectedRuns();
       if (isOver || !asks.isEdited()) asks.show([]);
       if (asks.isEdited()) continue;
       node.remove();
