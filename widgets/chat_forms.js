@@ -1,6 +1,6 @@
 // Editable values, as `agentbook/views/chat/forms.py` describes them: the arguments of an approval, and "Edit and fork".
 
-import { bdi, make, viewName } from "./dom.js";
+import { bdi, isEscape, isField, make, viewName } from "./dom.js";
 
 // Return a field's row, and `changed`, which returns what the user has typed, or undefined if that is the old value.
 /** @param {ab.FormField} field */
@@ -30,6 +30,8 @@ const FORK_NOTE =
 // The "Edit and fork" `button` of a call, and its `form`. The button's label is in the style sheet, so that it is not
 // copied with a message.
 export class Forker {
+  edits = new Map(); // whether the tab is the request -> the text of its form, until the user cancels
+
   /** @param {string} position @param {ab.Send} send */
   constructor(position, send) {
     /** @type {ab.Send} */
@@ -42,7 +44,7 @@ export class Forker {
     const labelled = { "aria-label": "Edit and fork", "aria-expanded": "false" };
     this.button = make("button", { type: "button", class: "ab-fork", ...labelled, onclick });
     this.form = make("div", { class: "ab-forking", hidden: true });
-    this.form.addEventListener("keydown", (event) => event.key === "Escape" && this.close());
+    this.form.addEventListener("keydown", (event) => isEscape(event) && this.close());
   }
 
   // The form edits what the panel shows: the instructions on a request, and the call's outcome on every other tab.
@@ -76,6 +78,9 @@ export class Forker {
   /** @param {ab.Reply} reply */
   show({ field, refusal }) {
     const editor = field && formField(field);
+    const isRequest = this.tab === "request";
+    if (editor && this.edits.has(isRequest)) editor.control.value = this.edits.get(isRequest);
+    editor?.row.addEventListener("input", () => this.edits.set(isRequest, editor.control.value));
     const request = viewName(); // a repeated request opens the same fork
     let sending = false;
     const onclick = () => {
@@ -88,10 +93,15 @@ export class Forker {
       });
     };
     const fork = make("button", { type: "button", class: "ab-primary", onclick }, "Fork");
-    const cancel = make("button", { type: "button", onclick: () => this.close() }, "Cancel");
+    const discard = () => {
+      this.edits.delete(isRequest);
+      this.close();
+    };
+    const cancel = make("button", { type: "button", onclick: discard }, "Cancel");
     if (editor) this.form.replaceChildren(editor.row, fork, cancel, dim(FORK_NOTE));
     else this.form.replaceChildren(fork, cancel, dim(`The fork makes this call again. ${refusal}`));
-    editor?.control.focus();
+    // Behind a running cell, the reply comes late, and the user may be typing elsewhere by then.
+    if (!isField(this.form.getRootNode().activeElement)) editor?.control.focus();
   }
 }
 

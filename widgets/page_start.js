@@ -14,7 +14,7 @@ export class StartForm {
   constructor(started) {
     this.started = started;
     this.agent = make("select", { "aria-label": "agent or workflow" });
-    this.input = make("textarea", { rows: 1, "aria-label": "run input" }, unsent().get(StartForm));
+    this.input = make("textarea", { rows: 1, "aria-label": "run input" }, unsent().get("start"));
     this.conversation = make("input", { type: "checkbox" });
     const title = "After an answer the run waits for your next message.";
     this.option = make("label", { title }, this.conversation, " as a conversation");
@@ -36,7 +36,7 @@ export class StartForm {
     );
     this.form.addEventListener("input", () => {
       this.run = undefined;
-      unsent().set(StartForm, this.input.value);
+      unsent().set("start", this.input.value);
       this.describe();
     });
     this.form.addEventListener("submit", (event) => {
@@ -78,7 +78,7 @@ export class StartForm {
     this.error.textContent = "";
     try {
       await request("runs", JSON.stringify({ ...fields, ...ofAgent }));
-      unsent().delete(StartForm);
+      unsent().delete("start");
       if (this.root.isConnected) this.started(run);
     } catch (problem) {
       const { message, final } = /** @type {import("./page_client.js").Problem} */ (problem);

@@ -545,6 +545,22 @@ test("the form of a fork keeps its text and the focus when its entry is drawn ag
   }
 });
 
+test("the form of a fork keeps its text while another tab is shown", async () => {
+  const { model, el } = open({ entries: [row(2, "ran")] });
+  el.querySelector(".ab-opens").open = true;
+  await toggled(el);
+  const tabs = ["result", "request"].map((name) => [name, name, ""]);
+  model.tell({ type: "panel", id: model.last("panel").id, tabs });
+  const fieldAfter = (clicked) => {
+    clicked.click();
+    model.tell({ type: "done", id: model.last("edit").id, field: cents });
+    return el.querySelector(".ab-forking .ab-field");
+  };
+  type(fieldAfter(el.querySelector(".ab-fork")), "1");
+  assert.equal(fieldAfter(button(el, "request")).value, "6000");
+  assert.equal(fieldAfter(button(el, "result")).value, "1");
+});
+
 test("the box loses only the text that was stored, even if the reply is lost", () => {
   const { model, el, close } = open();
   press(write(el, "first"), "Enter");

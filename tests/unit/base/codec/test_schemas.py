@@ -43,13 +43,9 @@ def test_invalid_schema_is_reported():
     assert schema_error({"type": "string"}) == ""
 
 
-def test_simple_schema_is_described_by_its_type():
-    assert [described(schema) for schema in ({}, True, {"type": "string"}, {"enum": [1]})] == [
-        "",
-        "",
-        "string",
-        "{'enum': [1]}",
-    ]
+def test_a_schema_is_described_in_words():
+    schemas = ({}, True, {"type": "string"}, {"enum": [1, "a"]}, {"type": ["integer", "null"]})
+    assert list(map(described, schemas)) == ["", "", "text", 'one of 1, "a"', "a whole number, or null"]
 
 
 A = {"properties": {"a": {}}}
