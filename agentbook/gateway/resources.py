@@ -12,13 +12,14 @@ from typing import Any, cast
 from urllib.parse import quote
 
 from fastapi.concurrency import run_in_threadpool
+from pydantic import JsonValue
 
 from agentbook.agents.authoring import WorkflowFunction
 from agentbook.base import codec
 from agentbook.base.codec import schemas
-from agentbook.base.errors import NotFound, RunNotFound
+from agentbook.base.errors import InvalidInput, NotFound, RunNotFound
 from agentbook.base.ids import check_any_run_id, root_of
-from agentbook.base.typed_values import read_value
+from agentbook.base.typed_values import MistypedValue, read_value
 from agentbook.book import Book, Input, Run
 from agentbook.book.commands import operations
 from agentbook.book.forks import forking
@@ -77,8 +78,7 @@ async def start(book: Book, request: bodies.StartRequest, *, is_message: bool = 
     if isinstance(run_input, str) and (request.typed or is_message):
         schema = await run_in_threadpool(flow.input_schema) if isinstance(flow, WorkflowFunction) else None
         if request.typed or not schemas.takes_text(schemas.alternatives(schema)):
-            bodies.check_values(run_input.encode())
-            run_input = read_value(run_input, schema, name="input", keeps_quotes=True, in_words=True)
+            run_input = _typed_input(run_input, schema)
     if isinstance(flow, WorkflowFunction):
         run_input = await run_in_threadpool(flow.input_from_json, run_input)
     run = await book.astart(
@@ -92,6 +92,14 @@ async def start(book: Book, request: bodies.StartRequest, *, is_message: bool = 
         title=request.title,
     )
     return run.is_new
+
+
+def _typed_input(text: str, schema: JsonValue) -> JsonValue:
+    bodies.check_values(text.encode())
+    try:
+        return read_value(text, schema, name="input", keeps_quotes=bool(schema), in_words=True)
+    except MistypedValue as error:
+        raise InvalidInput(str(error)) from None
 
 
 async def check_agent(book: Book, agent: str, run: str) -> None:

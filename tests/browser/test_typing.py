@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 from playwright.sync_api import expect
+from pydantic import AwareDatetime
 from support.deadlines import DEADLINE
 from support.jupyter_lab import choose
 from support.processes import wait_until
 
-from agentbook import Agent, ScriptedModel, ToolCall, tool
+from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
 
 AGENTS = """
 import asyncio, os
@@ -191,3 +192,20 @@ def test_a_message_outlasts_an_approval_and_a_reload_until_it_is_sent(served, vi
         box.fill(blocking[:6])
         box.press("Enter")
         expect(page.locator(".ab-said").last).to_contain_text(blocking[:6])
+
+
+def test_an_answer_that_its_type_refuses_stays_in_its_box_with_the_reason(served, visit):
+    @workflow()
+    async def deliver(run, _):
+        return await run.ask("at", "When?", AwareDatetime)
+
+    run = served.book.start(deliver, run_id="parcel")
+    page = visit(f"{served.page}#/runs/parcel?token={served.token}")
+    box = page.get_by_label("Your answer: a date and time")
+    box.fill("2027-03-01 14:30")
+    choose(button(page, "Answer"))
+    expect(page.locator(".ab-ask")).to_contain_text("was refused: Input should have timezone info.")
+    expect(box).to_have_value("2027-03-01 14:30")
+    box.fill("2027-03-01 14:30Z")
+    choose(button(page, "Answer"))
+    assert run.wait().isoformat() == "2027-03-01T14:30:00+00:00"

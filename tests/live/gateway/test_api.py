@@ -132,6 +132,15 @@ def test_a_workflow_is_given_the_type_that_its_input_is_annotated_with(http):
     assert started(http, "typed", "due", {"number": 7, "due": "2027-01-31", "id": "0" * 32})["output"] == 2027
 
 
+def test_a_typed_input_is_read_or_refused_with_its_spelling(http):
+    def start(text):
+        return http.post("/runs", json={"run_id": "as-typed", "agent": "identity", "input": text, "typed": True})
+
+    refused = start("{'id': True}")
+    assert (refusal(refused), "true}" in refused.text) == ((422, "invalid_input"), True)
+    assert start('{"id": 12345678901234567890123}').json()["input"] == {"id": 12345678901234567890123}
+
+
 def test_an_agent_of_pydantic_ai_is_started_approved_and_asked_again(http, gateway):
     agent = pydantic_ai.Agent(TestModel(custom_output_text="paid"), name="theirs")
     agent.tool_plain(requires_approval=True)(api_agents.pay.function)

@@ -7,6 +7,7 @@ import pytest
 from agentbook import Budget
 from agentbook.base.errors import ConfigError, LimitReached
 from agentbook.base.usage import Spent, Usage, read_usage
+from agentbook.book.commands.options import ResumeFilters
 from agentbook.durable.journal.records import Overrun
 from agentbook.durable.runs.limits import bounds_in
 from agentbook.durable.runs.snapshots import RunSnapshot, StepSnapshot
@@ -78,6 +79,9 @@ def test_typed_limits_are_parsed_as_numbers():
     assert bounds_in({"force": True}) == {}
     with pytest.raises(ConfigError, match="max_cost 'much'"):
         bounds_in({"max_cost": "much"})
+    for read in (bounds_in, ResumeFilters.parse):
+        with pytest.raises(ConfigError, match="Write 100000 or"):
+            read({"max_tokens": "100.000"})
 
 
 def test_a_removed_limit_stays_removed_in_the_snapshot():
