@@ -17,6 +17,7 @@ from typing import Never
 from pydantic import JsonValue
 
 from agentbook.base.codec import schemas
+from agentbook.base.codec.unlisted_fields import describe_unlisted, unlisted_fields
 from agentbook.base.errors import UsageError
 
 TEXT: JsonValue = {"type": "string"}
@@ -25,10 +26,12 @@ NUMBER: JsonValue = {"type": "number"}
 _BOOLEANS = {"true": True, "yes": True, "y": True, "false": False, "no": False, "n": False}
 _NULLS = ("null", "none")
 _QUOTES = "\"'“”„‘’‚«»"
-_PLAIN_NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", re.ASCII)
+_PLAIN_NUMBER = re.compile(r"[+-]?(\d++\.?\d*|\.\d+)([eE][+-]?\d{1,3})?", re.ASCII)
 _THOUSAND_OR_FRACTION = re.compile(r"[+-]?[1-9]\d{0,2}[.,]\d{3}", re.ASCII)
 _GROUPED = re.compile(r"([+-]?[1-9]\d{0,2}(?P<mark>[.,'’_\s])\d{2,3}(?:(?P=mark)\d{2,3})*)(?<=\d{3})(?:[.,](\d+))?")
 _DECIMAL_COMMA = re.compile(r"[+-]?\d+,\d+")
+_STRING = re.compile(r'"(?:\\.|[^"\\])*+"?', re.DOTALL)
+_WINDOWS_PATH = re.compile(r'"[A-Za-z]:\\[^\\"].*', re.DOTALL)
 _LONGEST_HINT = 200
 
 
@@ -38,6 +41,12 @@ class MistypedValue(UsageError):
 
 class _Unclear(Exception):
     """Its argument says how to write the value. Without one, the expected type says so."""
+
+
+class _Written(float):
+    """A fraction with its spelling, which has the digits that a `Decimal` keeps."""
+
+    spelling = ""
 
 
 def read_value(
@@ -54,15 +63,47 @@ def read_value(
     reader = _Reader(schema, keeps_quotes=keeps_quotes, in_words=in_words)
     try:
         value = reader.read(text)
+        _check(value, schema)
+        return _with_exact_digits(value, schema, schema)
     except _Unclear as unclear:
         advice = str(unclear) or f"Expected {schemas.described(schema)}."
-    else:
-        fault = schemas.answer_error(value, schema) if schema else ""
-        if not fault:
-            return value
-        is_other_type = re.match(f"{re.escape(_json(value))} is not (of type|one of|a (?!multiple))", fault)
-        advice = f"Expected {schemas.described(schema)}." if is_other_type else schemas.with_expectation(fault, schema)
+    except RecursionError:
+        advice = "It is nested too deeply."
     raise MistypedValue(f"Invalid {name} {text!r:.80}. {advice}")
+
+
+def _check(value: JsonValue, schema: JsonValue) -> None:
+    if not schema:
+        return
+    unlisted = unlisted_fields(value, schema)  # a type would ignore a misspelled field, and use its default
+    if unlisted:
+        raise _Unclear(f"{describe_unlisted(unlisted)}.")
+    fault = schemas.answer_error(value, schema)
+    if re.match(f"{re.escape(_json(value)[:60])}.* is not (of type|one of|a (?!multiple))", fault):
+        raise _Unclear
+    if fault:
+        raise _Unclear(f"{fault}.")
+
+
+def _with_exact_digits(value: JsonValue, schema: JsonValue, root: JsonValue) -> JsonValue:
+    """Pass a fraction to a `Decimal` as a string, if a float would change its digits."""
+    if isinstance(value, dict):
+        parts = {key: schemas.of_member(schema, value, key, root) for key in value}
+        return {key: _with_exact_digits(member, parts[key], root) for key, member in value.items()}
+    if isinstance(value, list):
+        members = enumerate(value)
+        return [_with_exact_digits(each, schemas.of_member(schema, value, at, root), root) for at, each in members]
+    is_decimal = schema is not None and _may_be_decimal(schemas.alternatives(schema, root))
+    if isinstance(value, _Written):
+        return value.spelling if is_decimal and value.spelling != repr(value) else float(value)
+    if is_decimal and isinstance(value, str) and _THOUSAND_OR_FRACTION.fullmatch(value.strip()):
+        raise _ambiguous(value.strip())
+    return value
+
+
+def _may_be_decimal(options: Sequence[schemas.Schema]) -> bool:
+    """Return whether a type is a number or a string, which is all that the schema of a `Decimal` says."""
+    return all(options) and schemas.takes_text(options) and "number" in schemas.kinds_of(options)
 
 
 def read_limit(text: str, name: str) -> float:
@@ -79,7 +120,7 @@ class _Reader:
         self._kinds = schemas.kinds_of(options)
         self._choices = [choice for option in options for choice in schemas.choices_of(option)]
         self._takes_text = schemas.takes_text(options)
-        self._may_be_decimal = self._is_typed and self._takes_text and "number" in self._kinds
+        self._may_be_decimal = _may_be_decimal(options)
         self._keeps_quotes = keeps_quotes and self._takes_text
         self._in_words = in_words and not self._is_typed
 
@@ -98,14 +139,15 @@ class _Reader:
         return self._without_text(word)
 
     def _quoted(self, text: str, word: str) -> JsonValue:
+        is_quoted = len(word) > 1 and word.endswith('"') and '"' not in word[1:-1]
+        if not self._keeps_quotes:
+            _refuse_windows_paths(word)
         try:
             inner: str = json.loads(word, strict=False)
         except ValueError:
-            if self._is_typed and self._takes_text:
+            if self._is_typed and self._takes_text and (self._keeps_quotes or not is_quoted):
                 return text
-            raise _Unclear(_as_text(word) if self._takes_text else "") from None
-        if self._may_be_decimal and _THOUSAND_OR_FRACTION.fullmatch(inner):
-            return self._text_or_other(inner, inner)
+            raise _Unclear(_as_text(word[1:-1] if is_quoted else word) if self._takes_text else "") from None
         if self._keeps_quotes and inner and self._is_plain_text(inner):
             return text
         return inner
@@ -151,10 +193,7 @@ class _Reader:
         if spellings != [word]:
             raise _Unclear(f"Write {' or '.join(spellings)}{or_text}.")
         number = _number(word, or_text)
-        # A `Decimal` accepts a string too, in which no digit is lost.
-        if self._is_typed and (Decimal(str(number)) != Decimal(word) or not self._accepts(number)):
-            return word
-        return number
+        return number if isinstance(number, int) or "number" in self._kinds else word
 
     def _without_text(self, word: str) -> JsonValue:
         """Read a value that cannot be free text, so that other spellings than JSON's are clear."""
@@ -187,9 +226,6 @@ class _Reader:
         if exact != exact.to_integral_value():
             raise _Unclear
         return int(exact)
-
-    def _accepts(self, number: float) -> bool:
-        return isinstance(number, int) or "number" in self._kinds
 
     def _opens_container(self, word: str) -> bool:
         is_list = word.startswith("[") or (word.startswith("(") and isinstance(_from_python(word), tuple))
@@ -228,12 +264,26 @@ def _number(spelling: str, or_text: str) -> int | float:
 
 
 def _container(word: str, or_text: str) -> JsonValue:
+    _refuse_windows_paths(word)
+    structure = _STRING.sub('""', word)
+    separators = _Unclear(f"A comma splits a number. Write numbers as 1000 or 12.5, and lists as [1, 2]{or_text}.")
+    if re.search(r"\d,\d{3}(?!\d)", structure) and re.search(r"\d, ", structure):
+        raise separators
     try:
         return json.loads(
             word, strict=False, parse_float=_inner_fraction, parse_constant=_not_json, object_pairs_hook=_unique
         )
     except (ValueError, RecursionError) as error:
+        if isinstance(error, json.JSONDecodeError) and re.search(r"\d,\d", word[max(error.pos - 3, 0) : error.pos + 1]):
+            raise separators from None
         raise _Unclear(f"It is not valid JSON: {error}. Write {_repaired(word)}{or_text}.") from None
+
+
+def _refuse_windows_paths(word: str) -> None:
+    """Refuse a string such as ``"C:\\temp"`` with single backslashes, which JSON would read as a tab."""
+    for string in _STRING.findall(word):
+        if _WINDOWS_PATH.match(string):
+            raise _Unclear(f"In double quotes, a backslash is written twice: {_json(string[1:-1]):.200}.")
 
 
 def _repaired(word: str) -> str:
@@ -259,8 +309,9 @@ def _from_python(word: str) -> object:
 
 
 def _finite(spelling: str) -> float:
-    number = float(spelling)
-    if not math.isfinite(number) or (number == 0 and Decimal(spelling) != 0):
+    number = _Written(spelling)
+    number.spelling = spelling
+    if not math.isfinite(number) or (number == 0 and re.match(r"[-0.]*[1-9]", spelling)):
         raise ValueError(f"{spelling:.40} is out of range")
     return number
 
@@ -268,8 +319,12 @@ def _finite(spelling: str) -> float:
 def _inner_fraction(spelling: str) -> float:
     """Read a number inside JSON. A program may have written ``1.125``, but only a person writes ``1.500``."""
     if _THOUSAND_OR_FRACTION.fullmatch(spelling) and spelling.endswith("0"):
-        raise _Unclear(f"{spelling} is ambiguous. Write {' or '.join(_number_spellings(spelling))}.")
+        raise _ambiguous(spelling)
     return _finite(spelling)
+
+
+def _ambiguous(spelling: str) -> _Unclear:
+    return _Unclear(f"{spelling} is ambiguous. Write {' or '.join(_number_spellings(spelling))}.")
 
 
 def _not_json(constant: str) -> Never:

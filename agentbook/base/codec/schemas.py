@@ -20,11 +20,12 @@ from agentbook.base.codec.scalars import escape_surrogates
 
 _MAX_MESSAGE_CHARS = 200
 _MOST_CHOICES = 20
+_LONGEST_OUTLINE = 600
 
 Schema = dict[str, JsonValue]
 
 _KINDS = {
-    "boolean": "yes or no",
+    "boolean": "true or false",
     "integer": "a whole number",
     "number": "a number, such as 12.5",
     "string": "text",
@@ -103,7 +104,7 @@ def validation_error(
     try:
         # Validate the JSON representation, in which a tuple is an array and a datetime is a string.
         instance: object = escape_surrogates(to_jsonable_python(escape_surrogates(value)))
-    except (PydanticSerializationError, ValueError) as error:
+    except (PydanticSerializationError, TypeError, ValueError) as error:
         return f"it cannot be converted to JSON: {error}"[:_MAX_MESSAGE_CHARS]
     try:
         options: dict[str, Any] = {"formats": formats, "validate_formats": True} if formats else {}
@@ -113,6 +114,8 @@ def validation_error(
     found = next(iter(check.iter_errors(cast("Any", instance))), None)
     if found is None:
         return ""
+    if formats:
+        found = _closest(found)
     where = ".".join(str(part) for part in found.instance_path)
     message = found.message
     if formats and found.schema_path[-1:] in (["anyOf"], ["oneOf"], ["format"]):  # the library names no spelling
@@ -120,6 +123,13 @@ def validation_error(
         if expected:
             message = f"{json.dumps(found.instance, ensure_ascii=False):.60} is not {expected}"
     return (f"{where}: {message}" if where else message)[:_MAX_MESSAGE_CHARS]
+
+
+def _closest(error: Any) -> Any:
+    """Return the error of the only member of a union that has the value's type, if there is one."""
+    members = [errors[0] for errors in getattr(error.kind, "context", ()) if errors]
+    close = [each for each in members if each.schema_path[-1:] != ["type"] or each.instance_path != error.instance_path]
+    return _closest(close[0]) if len(close) == 1 else error
 
 
 def _part_at(schema: JsonValue, path: Sequence[str | int]) -> JsonValue:
@@ -218,11 +228,38 @@ def of_property(schema: JsonValue, name: str) -> Schema:
     return own | {key: schema[key] for key in ("$defs", "definitions") if key in schema}
 
 
+def of_member(schema: JsonValue, container: JsonValue, key: str | int, root: JsonValue) -> JsonValue:
+    """Return the schema of a member of an object or a list. None if a union leaves that open."""
+    options = [each for each in alternatives(schema, root) if each.get("type") == _KIND_OF[type(container)]]
+    if len(options) != 1:
+        return None
+    if isinstance(key, int):
+        return _part_at(options[0], ["prefixItems", key]) or options[0].get("items")
+    return _part_at(options[0], ["properties", key]) or options[0].get("additionalProperties")
+
+
+def _without_notes(schema: JsonValue) -> JsonValue:
+    if isinstance(schema, list):
+        return [_without_notes(member) for member in schema]
+    if not isinstance(schema, dict):
+        return schema
+    kept: Schema = {}
+    for keyword, part in schema.items():
+        if keyword in ("properties", "$defs") and isinstance(part, dict):
+            kept[keyword] = {name: _without_notes(member) for name, member in part.items()}
+        elif keyword not in ("title", "description", "default", "examples"):
+            kept[keyword] = part if keyword in ("enum", "const") else _without_notes(part)
+    return kept
+
+
 def outline(schema: JsonValue) -> JsonValue:
-    """Return the top level of a schema, which is short enough for every call's record. None if it accepts any type."""
+    """Shorten a schema for every call's record: of a long one, only the top level stays. None if it takes any type."""
     options = alternatives(schema)
     if not all(options):
         return None
+    whole = _without_notes(schema)
+    if len(str(whole)) <= _LONGEST_OUTLINE:
+        return whole
     outlines: list[JsonValue] = []
     for option in options:
         kept = {key: option[key] for key in ("type", "format", "required", "enum", "const") if key in option}

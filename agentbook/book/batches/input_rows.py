@@ -102,6 +102,8 @@ def is_blank(value: object) -> bool:
 
 
 def _is_blank_cell(cell: object) -> bool:
+    if isinstance(cell, list) and cell:  # `csv.DictReader` lists the cells beyond its header
+        return all(isinstance(each, str) and not each.strip() for each in cell)
     return cell is None or _is_missing(cell) or (isinstance(cell, str) and not cell.strip())
 
 

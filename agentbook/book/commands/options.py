@@ -177,13 +177,8 @@ class TypedApproval(Options):
     by: str | None = _option("Who decided, if that is not you.", "NAME")
 
     def keywords(self) -> dict[str, Any]:
-        arguments = None if self.arguments is None else read_arguments(self.arguments)
+        arguments = None if self.arguments is None else TypedText(self.arguments)
         return {"by": self.by, "for_run": self.for_run, "arguments": arguments} | _result(self.value)
-
-
-def read_arguments(text: str) -> object:
-    """Read the arguments that an approval changes. The approval checks them against the tool's schema."""
-    return read_value(text, {"type": "object"}, name="arguments")
 
 
 def _result(text: str | None) -> dict[str, Any]:

@@ -39,6 +39,11 @@ class TypedText:
     def as_result(self, schema: JsonValue) -> JsonValue:
         return read_value(self.text, schema, name="result")
 
+    def as_arguments(self, parameters: JsonValue) -> JsonValue:
+        """Read the arguments that an approval changes, which may be only some of the `parameters`."""
+        schema = parameters if isinstance(parameters, dict) else {}
+        return read_value(self.text, {**schema, "type": "object", "required": []}, name="arguments")
+
     @property
     def call(self) -> int | str:
         """The text as a reference to a call: a negative index, or its position, key or name."""

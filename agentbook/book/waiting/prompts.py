@@ -10,10 +10,10 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Literal, NamedTuple
 
+from agentbook.base.codec import schemas
 from agentbook.base.errors import AgentbookError, OperationRejected, UsageError
 from agentbook.base.notices import PREFIX, notify, one_message, redacted
 from agentbook.book.commands import operations
-from agentbook.book.commands.options import read_arguments
 from agentbook.book.commands.typed_answers import TypedText, current_user
 from agentbook.book.reading.interventions import for_user
 from agentbook.book.reading.outcome import summary, until
@@ -176,7 +176,8 @@ async def _prompt_while_open(
 
 async def _prompt(core: Core, item: Waiting, front_end: Terminal | KernelCell) -> None:
     while front_end.can_prompt:
-        prompt = "Your answer: "
+        expected = schemas.described(item.schema)
+        prompt = "Your answer: " if expected in ("", "text") else f"Your answer ({sentence(expected, 200)}): "
         if item.kind == "approval":
             prompt = f"Approve {sentence(redacted(item.call), 80)}? [{typed_answers(item)}] "
         line = await front_end.read_line(PREFIX + prompt)
@@ -233,7 +234,7 @@ async def submit_line(core: Core, item: Waiting, line: str) -> bool:
         case "deny":
             await decide(False, reason=argument or None)
         case "edit_arguments":
-            await decide(True, arguments=read_arguments(argument) or argument)
+            await decide(True, arguments=TypedText(argument))
         case "pretend":
             await decide(True, value=TypedText(argument))
         case "cancel":

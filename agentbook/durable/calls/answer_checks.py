@@ -17,7 +17,7 @@ from agentbook.base import codec
 from agentbook.base.codec import schemas
 from agentbook.base.errors import JournalError
 from agentbook.durable.calls.tool_call_types import Answers, SubmittedAnswer
-from agentbook.durable.journal.approval_requests import CheckEdit, changed_arguments
+from agentbook.durable.journal.approval_requests import CheckEdit, changed_arguments, kept_source, verdict
 from agentbook.durable.journal.records import Answer
 from agentbook.durable.journal.redaction import Redactor
 from agentbook.durable.journal.wrapped_errors import chain_of, error_text
@@ -51,7 +51,8 @@ async def valid_answer(answers: Answers, id_: str, check: Check | None, redactor
 def _reason(error: BaseException) -> str:
     invalid = next((link for link in chain_of(error) if isinstance(link, ValidationError)), None)
     if invalid is None:
-        return error_text(error) or type(error).__name__
+        is_reason = isinstance(error, ValueError)
+        return error_text(error) if is_reason else f"its validator raised {type(error).__name__}: {error_text(error)}"
     faults: list[str] = []
     for fault in invalid.errors(include_url=False):
         message = fault["msg"].removeprefix("Value error, ").removeprefix("Assertion failed, ").rstrip(".")
@@ -76,15 +77,17 @@ def check_of_type(schema: object) -> Check | None:
     return check
 
 
-def check_of_edit(check_edit: CheckEdit | None) -> Check | None:
-    """Return the check for the answer to an approval. Only changed arguments can be invalid."""
-    if check_edit is None:
-        return None
+def check_of_approval(check_edit: CheckEdit | None, result_type: object = None) -> Check:
+    """Return the check for the answer to an approval: of its changed arguments, or of the result that it supplies."""
+    check_result = check_of_type(result_type)
 
     def check(value: JsonValue) -> None:
-        changes = changed_arguments(Answer(id="", value=value))
-        if changes:
+        answer = Answer(id="", value=value)
+        changes = changed_arguments(answer)
+        if changes and check_edit is not None:
             check_edit(changes)
+        if verdict(value) == "supplied" and kept_source(value) is None and check_result is not None:
+            check_result(cast("dict[str, JsonValue]", value)["value"])
 
     return check
 

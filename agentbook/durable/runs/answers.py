@@ -193,7 +193,8 @@ async def _first_answer(
     if first.state == "closed":
         raise _too_late(first.run, question, first.at)
     answered = SubmittedAnswer(await inputs.content_of(connection, first), first.by)
-    _check_same(first.run, question, answered, value, redactor)
+    unread = " The run has not read that yet, and asks again if its type refuses it." if first.unread else ""
+    _check_same(first.run, question, answered, value, redactor, unread)
     return first
 
 
@@ -275,7 +276,7 @@ async def _check_answer(
 
 def _invalid(run: str, question: str, why: str) -> OperationRejected:
     if key_of_approval(question) is not None:
-        return OperationRejected(f"Cannot approve this call with these arguments: {why}", "wrong_answer")
+        return OperationRejected(f"Cannot approve this call in that way: {why}", "wrong_answer")
     return OperationRejected(f"Invalid answer to question {question!r} of run {run}: {why}", "wrong_answer")
 
 
@@ -286,8 +287,11 @@ async def recorded_question(connection: Connection, run: str, question: str) -> 
     return (await storage.facts_asking(connection, snapshot, id_)).questions.get(id_)
 
 
-async def is_accepted(connection: Connection, sent: StoredInput, *, edits: bool) -> bool:
-    """Wait briefly for the run's code to check an answer, if its type may refuse it. `edits`: it changes arguments.
+async def is_accepted(connection: Connection, sent: StoredInput, amended: str | None) -> bool:
+    """Wait briefly for the run's code to check an answer, if its type may refuse it.
+
+    Args:
+        amended: the `Amendment.field`, if the answer is one.
 
     Returns:
         False if no process has checked it yet. If one refuses it later, the question is listed again with the reason.
@@ -307,12 +311,16 @@ async def is_accepted(connection: Connection, sent: StoredInput, *, edits: bool)
                     raise _invalid(sent.run, id_, f"{current.refusal}.")
                 if current is not None and current.order != sent.order:
                     raise _invalid(sent.run, id_, "its type has refused it.")
-                if asked is None or not (asked.checked or edits) or id_ in facts.answers:
+                if asked is None or not _may_be_refused(asked, amended) or id_ in facts.answers:
                     return True
                 if snapshot.ended or snapshot.status == "halted":
                     return False
                 await asyncio.sleep(_CHECK_INTERVAL)
     return False
+
+
+def _may_be_refused(asked: Question, amended: str | None) -> bool:
+    return asked.checked or amended == "arguments" or (amended == "value" and asked.returns is not None)
 
 
 def _not_asked(run: str, question: str, open_ids: list[str]) -> NotFound:
@@ -355,7 +363,9 @@ def _arguments_error(changes: dict[str, JsonValue], item: Waiting, redactor: Red
     return ""
 
 
-def _check_same(run: str, question: str, first: SubmittedAnswer, value: object, redactor: Redactor) -> None:
+def _check_same(
+    run: str, question: str, first: SubmittedAnswer, value: object, redactor: Redactor, caveat: str = ""
+) -> None:
     """Reject an answer that differs from the first one, which the run may already have used."""
     encoded = redactor.value(codec.encode(value, "the answer"))
     if codec.same(redactor.value(first.value), encoded):
@@ -364,6 +374,7 @@ def _check_same(run: str, question: str, first: SubmittedAnswer, value: object, 
     call = key_of_approval(question)
     if call is None:
         message = f"Question {question!r} of run {run} was already answered{author}: {str(first.value)!r:.200}"
+        message += f".{caveat}" if caveat else ""
     else:
         decided = verdict(first.value).replace("supplied", "given a result")
         message = f"Call {call} of run {run} was already {decided}{author}."

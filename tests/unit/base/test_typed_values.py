@@ -5,11 +5,11 @@ import random
 import re
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 from uuid import UUID
 
 import pytest
-from pydantic import BaseModel, TypeAdapter, ValidationError
+from pydantic import BaseModel, Field, TypeAdapter, ValidationError
 
 from agentbook.base.typed_values import MistypedValue, read_value
 
@@ -207,6 +207,11 @@ def test_any_spelling_gives_the_intended_value_or_a_refusal(kind, values):
         ("0.125", float, 0.125),
         ('{"rate": 1.125}', Any, {"rate": 1.125}),
         ("Receipt 7", Any, "Receipt 7"),
+        ("12.50", Decimal, "12.50"),
+        ("12.50", float, 12.5),
+        ("[12345678901234567.89, 1.5]", list[Decimal], ["12345678901234567.89", 1.5]),
+        (r'"C:\\temp"', str, r"C:\temp"),
+        ("[1,500]", list[int], [1, 500]),
     ],
 )
 def test_a_clear_spelling_is_accepted(text, kind, value):
@@ -225,9 +230,20 @@ def test_a_clear_spelling_is_accepted(text, kind, value):
         ("3.142", float, "Write 3142 or 3.1420."),
         ("12,50", Decimal, "Write 12.50."),
         ('"1.000"', Decimal, "Write 1000 or 1.0."),
+        ('{"a": "1.250"}', dict[str, Decimal], "1.250 is ambiguous. Write 1250 or 1.25."),
+        ("0", Annotated[Decimal, Field(gt=0)], "0 is less than or equal to the minimum of 0.0."),
+        (r'"C:\temp\new"', str, r'written twice: "C:\\temp\\new".'),
+        (r'{"path": "C:\temp"}', dict, r'written twice: "C:\\temp".'),
+        (r'"data\x"', Any, r'write "data\\x".'),
+        ("[1,000]", list[int], "lists as [1, 2]."),
+        ("[1,500, 2,500]", list[int], "lists as [1, 2]."),
+        ('{"a": 12,50}', dict, "lists as [1, 2]."),
+        ('{"Paid": true}', Order, "Paid: unknown field (valid fields: id, cents, paid, note)."),
         ("1e999", float, "That number is out of range. Write another one."),
         ("03/01/2027", date, "Invalid value '03/01/2027'. Expected a date, such as 2027-03-31."),
-        ('["03/01/2027"]', list[date], '0: "03/01/2027" is not a date, such as 2027-03-31. Expected a JSON list.'),
+        ('["03/01/2027"]', list[date], '0: "03/01/2027" is not a date, such as 2027-03-31.'),
+        ("{" + '"\\' * 200_000, Any, "or put text in double quotes."),
+        ("1" * 200_000 + "x", int, "Expected a whole number."),
         ("[" * 100_000, Any, "or put text in double quotes."),
     ],
     ids=lambda each: str(each)[:20],

@@ -26,7 +26,7 @@ def schema_of(kind):
         (str, "a\N{ZERO WIDTH SPACE}", '"a\\u200b"', '"a"', "a"),
         (int | None, 5, "5", "", None),
         (int | None, None, "", "5", 5),
-        (Decimal, "12.50", '"12.50"', "13.5", 13.5),
+        (Decimal, "12.50", "12.50", "13.50", "13.50"),
         (date | None, None, "", "2027-03-01", "2027-03-01"),
         (list[str] | None, None, "", '["a"]', ["a"]),
         (Any, "007", "007", "123", "123"),

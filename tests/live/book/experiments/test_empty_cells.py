@@ -42,7 +42,7 @@ TABLES = {
     "records": lambda: pd.read_csv(io.StringIO(ORDERS)).to_dict("records"),
     "NA": lambda: [{"name": "Ada", "day": pd.NA}, {"name": " ", "day": ""}, {"name": "Ben", "day": 1}],
     "polars": lambda: pl.read_csv(io.StringIO(ORDERS)),
-    "DictReader": lambda: csv.DictReader(io.StringIO(ORDERS)),
+    "DictReader": lambda: csv.DictReader(io.StringIO(ORDERS.replace("\n,\n", "\n,,\n"))),
 }
 
 

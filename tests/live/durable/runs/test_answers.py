@@ -113,7 +113,7 @@ def test_cli_reads_an_answer_as_the_type_of_its_question(book):
         assert run.wait() == comes
     asking(book, "pay", "wrong")
     refused = cli(book, "answer", "wrong", "pay", "maybe", code=1)
-    assert refused == "Invalid answer 'maybe'. Expected yes or no."
+    assert refused == "Invalid answer 'maybe'. Expected true or false."
     cli(book, "answer", "wrong", "pay", "No")
     assert book.get("wrong").wait() is False
 

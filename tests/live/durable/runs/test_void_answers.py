@@ -186,6 +186,22 @@ def test_an_approval_stays_open_if_a_type_refuses_its_edit(book, host):
     assert run.check()
 
 
+def test_a_step_asks_again_if_its_return_type_refuses_the_supplied_result(book):
+    def count() -> Socks:
+        return 0
+
+    @workflow()
+    async def stock(run, _):
+        return await run.step("count", count)
+
+    run = book.start(stock, step=True)
+    with pytest.raises(OperationRejected, match="socks come in pairs"):
+        run.approve(held(run).subject, value=3)
+    assert held(run).cause == "The result 3 was refused: socks come in pairs."
+    run.approve(held(run).subject, value=4)
+    assert run.wait() == 4
+
+
 def test_a_typed_result_is_read_as_the_return_type_of_its_step(book):
     def receipt() -> str:
         raise OutcomeUnknown("no reply")
