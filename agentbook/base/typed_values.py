@@ -21,7 +21,6 @@ from agentbook.base.codec.unlisted_fields import describe_unlisted, unlisted_fie
 from agentbook.base.errors import UsageError
 
 TEXT: JsonValue = {"type": "string"}
-NUMBER: JsonValue = {"type": "number"}
 
 _BOOLEANS = {"true": True, "yes": True, "y": True, "false": False, "no": False, "n": False}
 _NULLS = ("null", "none")
@@ -106,11 +105,11 @@ def _may_be_decimal(options: Sequence[schemas.Schema]) -> bool:
     return all(options) and schemas.takes_text(options) and "number" in schemas.kinds_of(options)
 
 
-def read_limit(text: str, name: str) -> float:
+def read_limit(text: str, name: str, *, is_count: bool = False) -> float:
     """Read a number, or ``inf`` for no limit. Raises `MistypedValue`."""
     if text.strip().lower() in ("inf", "infinity", "math.inf"):
         return math.inf
-    return float(str(read_value(text, NUMBER, name=name)))
+    return float(str(read_value(text, {"type": "integer" if is_count else "number"}, name=name)))
 
 
 class _Reader:

@@ -16,6 +16,7 @@ from agentbook.base.errors import ConfigError, UsageError
 from agentbook.base.typed_values import read_limit, read_value
 from agentbook.book.commands.typed_answers import TypedText
 from agentbook.durable.runs.budgets import Budget
+from agentbook.durable.runs.limits import COUNTS
 from agentbook.durable.runs.pending_items import WaitingKind
 from agentbook.reuse.forks import ForkChange
 
@@ -61,7 +62,7 @@ class Options(BaseModel):
             text = read.get(name)
             if isinstance(text, str):
                 try:
-                    read[name] = read_limit(text, name)
+                    read[name] = read_limit(text, name, is_count=name in COUNTS)
                 except UsageError as error:
                     raise MalformedOptions(str(error)) from None
         return read

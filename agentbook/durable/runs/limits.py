@@ -48,6 +48,7 @@ class LoopBounds:
 
 
 STEP_BOUNDS = ("max_iterations", "timeout", "max_duration")
+COUNTS = ("max_iterations", "max_tokens", "max_model_calls")
 
 
 def bounds_in(options: Mapping[str, object]) -> dict[str, float]:
@@ -58,7 +59,8 @@ def bounds_in(options: Mapping[str, object]) -> dict[str, float]:
         if value is None:
             continue
         try:
-            limit = read_limit(value, name) if isinstance(value, str) else float(str(value))
+            is_count = name in COUNTS
+            limit = read_limit(value, name, is_count=is_count) if isinstance(value, str) else float(str(value))
         except MistypedValue as error:
             raise ConfigError(str(error)) from None
         except ValueError:

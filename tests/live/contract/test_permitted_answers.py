@@ -479,7 +479,7 @@ def test_every_view_offers_the_permitted_answers_and_any_other_is_refused(book, 
 
 def test_a_new_limit_that_is_no_number_is_refused(book):
     run = asking(budget(book), "budget")
-    with pytest.raises(AgentbookError, match="'more': expected a positive number"):
+    with pytest.raises(AgentbookError, match=r"'more'\. Expected a whole number"):
         book.core.service.call(act, run, {"type": "raise", "subject": "max_model_calls", "text": "more"})
 
 

@@ -80,7 +80,7 @@ def test_typed_limits_are_parsed_as_numbers():
     with pytest.raises(ConfigError, match="max_cost 'much'"):
         bounds_in({"max_cost": "much"})
     for read in (bounds_in, ResumeFilters.parse):
-        with pytest.raises(ConfigError, match="Write 100000 or"):
+        with pytest.raises(ConfigError, match=r"Write 100000\."):
             read({"max_tokens": "100.000"})
 
 
