@@ -251,7 +251,7 @@ def test_every_magic_that_a_page_mentions_exists():
 
 
 def test_every_variable_that_a_page_mentions_is_a_setting():
-    known = {"URL", "MODELS", "KEY", *map(str.upper, agentbook.Settings.model_fields)}
+    known = {"URL", "URL_FILE", "MODELS", "KEY", *map(str.upper, agentbook.Settings.model_fields)}
     known |= {"HOOK", "WEBHOOK_SECRET", "WEBHOOK_URL"}
     assert [(page, name) for page, (name,) in mentions(r"AGENTBOOK_(\w+)") if name not in known] == []
 
@@ -281,7 +281,10 @@ def test_every_class_that_a_page_mentions_is_public():
         "Counter",
         "DataFrame",
         "Decimal",
+        "Enum",
         "Field",
+        "Literal",
+        "NaT",
         "Path",
         "PurePosixPath",
         "SecretStr",
