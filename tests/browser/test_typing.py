@@ -206,6 +206,10 @@ def test_an_answer_that_its_type_refuses_stays_in_its_box_with_the_reason(served
     choose(button(page, "Answer"))
     expect(page.locator(".ab-ask")).to_contain_text("was refused: Input should have timezone info.")
     expect(box).to_have_value("2027-03-01 14:30")
+    reason = page.locator(".ab-ask").get_by_text("should have timezone info").filter(visible=True)
+    expect(reason).to_have_count(1)
+    page.reload()
+    expect(reason).to_contain_text("was refused")
     box.fill("2027-03-01 14:30Z")
     choose(button(page, "Answer"))
     assert run.wait().isoformat() == "2027-03-01T14:30:00+00:00"

@@ -456,7 +456,7 @@ def _without_traceback(error: str) -> str:
 
 
 def _html_ask(ask: Ask) -> str:
-    detail = values.lines(ask.detail) if ask.detail else ""
+    detail = "".join(values.lines(text) for text in (ask.refusal, ask.detail) if text)
     labels = " · ".join(button.label.removesuffix("…") for button in ask.buttons)
     answers = values.lines(labels) if labels else ""
     title = ask.html or f'<b class="ab-text">{escape(ask.title)}</b>'
@@ -573,6 +573,8 @@ def _text_ask(ask: Ask) -> Iterator[str]:
         yield f"‖ {ask.lines}".replace("\n", "\n  ")
     else:
         yield f"‖ {ask.title}".replace("\n", "\n    │ ")
+    if ask.refusal and not ask.lines:
+        yield from (f"    {line}" for line in ask.refusal.split("\n"))
     if ask.detail:
         yield from (f"    {line}" for line in ask.detail.split("\n"))
     if ask.do:

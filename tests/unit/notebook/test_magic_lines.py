@@ -7,8 +7,11 @@ import math
 import pytest
 from IPython.core.error import UsageError
 
-from agentbook.book.commands.options import ResumeFilters, TypedFork
+from agentbook.book.commands.options import ResumeFilters, TypedFork, parse_pretend
+from agentbook.durable.journal.approval_reasons import hint_for
+from agentbook.durable.journal.records import ApprovalReason
 from agentbook.notebook.magic_lines import Arguments, as_message, usage_of, without_needless_quotes
+from agentbook.reuse.tries import spelling_to_pretend
 
 USAGE = "[RUN] [--value VALUE] [--pretend NAME=VALUE…] [--reason TEXT] [--limit N] [--wait]"
 
@@ -109,3 +112,10 @@ def test_an_ambiguous_number_is_refused(usage, option, typed):
 def test_a_limit_may_be_a_fraction_or_infinite():
     args = Arguments("%resume", usage_of(ResumeFilters)).read("--max-cost 0.5 --timeout inf")
     assert (args.max_cost, args.timeout) == (0.5, math.inf)
+
+
+@pytest.mark.parametrize("tool", ["pay", "pay rent"])
+@pytest.mark.parametrize("result", ["sent", "no", "none", "007", 'it\'s "paid"', "C:\\new", {"id": "7", "n": [1]}, 2.5])
+def test_the_option_that_a_hint_offers_pretends_the_earlier_result(tool, result):
+    hint = hint_for(tool, [ApprovalReason(kind="earlier_try", pretend=spelling_to_pretend(result))])
+    assert parse_pretend(read(hint.split("`")[1]).pretend) == {tool: result}
