@@ -43,7 +43,7 @@ class StoredUnsent extends Map {
   }
 }
 
-// Give the views that open from now on the unsent text of this user, or of nobody.
+// Load this user's unsent text for the views that open later. Without a user, they start empty.
 /** @param {string | undefined} user */
 export function useUnsentOf(user) {
   if (unsent().user !== user) setUnsent(user === undefined ? new Map() : new StoredUnsent(user));

@@ -540,7 +540,7 @@ class RunStopped(AgentbookError):
     """
 
     def __init__(self, run: str, advice: str = "") -> None:
-        send = f'{handle_code(run)}.follow_up("Go on."), or `%followup --run {run} Go on.` in a notebook'
+        send = f'{handle_code(run)}.follow_up("Continue."), or `%followup --run {run} Continue.` in a notebook'
         advice = advice or f"To continue, send a message: {send}."
         super().__init__(f"The answer of run {run} was stopped. {advice}")
         self.run = run

@@ -129,9 +129,12 @@ class _Reader:
             return text
         if not word and self._is_typed and "null" in self._kinds:
             return None
+        for choice in self._choices:
+            if word == json.dumps(choice):
+                return choice
         if word.startswith('"'):
             return self._quoted(text, word)
-        if word in self._choices and not any(word == json.dumps(choice) for choice in self._choices):
+        if word in self._choices:
             return word
         if self._takes_text:
             return self._text_or_other(text, word)
@@ -146,7 +149,10 @@ class _Reader:
         except ValueError:
             if self._is_typed and self._takes_text and (self._keeps_quotes or not is_quoted):
                 return text
-            raise _Unclear(_as_text(word[1:-1] if is_quoted else word) if self._takes_text else "") from None
+            if not self._takes_text:
+                raise _Unclear from None
+            meant = word[1:-1] if is_quoted else word
+            raise _Unclear(_as_text(meant)) from None
         if self._keeps_quotes and inner and self._is_plain_text(inner):
             return text
         return inner
@@ -198,7 +204,7 @@ class _Reader:
         """Read a value that cannot be free text, so that other spellings than JSON's are clear."""
         lower = word.lower()
         named = [choice for choice in self._choices if isinstance(choice, str) and choice.lower() == lower]
-        if len(named) == 1 and word not in map(json.dumps, self._choices):
+        if len(named) == 1:
             return named[0]
         if "null" in self._kinds and lower in _NULLS:
             return None

@@ -221,7 +221,7 @@ def usage_of(options: type[Options]) -> str:
     """Return a command's options in the usage syntax of `Arguments`."""
     parts: list[str] = []
     for name, field in options.model_fields.items():
-        metavar = "LIMIT" if field.annotation == float | None else name.upper()
+        metavar = "LIMIT" if name in options.numbers() else name.upper()
         value = "" if field.annotation is bool else f" {field.title or metavar}"
         parts.append(f"[--{name.replace('_', '-')}{value}]")
     return " ".join(parts)

@@ -226,9 +226,10 @@ class MessageMagics(AgentbookMagics):
         book = agentbook.current()
         if line.run is None:
             return has_receipt(book, mode, line.text, None, book.last_run)
-        named = self.handle(line.run) if self._is_run(line.run) else None
-        word = self.expanded_id(line.run) if named else line.run
-        return has_receipt(named.book if named else book, mode, line.text, word, named.id if named else None)
+        if not self._is_run(line.run):
+            return has_receipt(book, mode, line.text, line.run, None)
+        named = self.handle(line.run)
+        return has_receipt(named.book, mode, line.text, self.expanded_id(line.run), named.id)
 
     def _send_once(self, mode: Mode, reading: _Reading) -> RunCard:
         word, text, flags = reading.line.run, reading.line.text, reading.line.flags

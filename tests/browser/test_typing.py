@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from pathlib import Path
 
@@ -141,9 +140,8 @@ def test_a_message_outlasts_an_approval_and_a_reload_until_it_is_sent(served, vi
     found = threading.Event()
 
     @tool(replay="safe")
-    async def look_up() -> str:
-        while not found.is_set():  # noqa: ASYNC110 - the test sets it in another thread
-            await asyncio.sleep(0.01)
+    def look_up() -> str:
+        found.wait(DEADLINE)
         return "found"
 
     @tool(replay="unsafe", approve=True)

@@ -73,7 +73,7 @@ def answer_error(value: object, schema: JsonValue) -> str:
 def _format_checks() -> dict[str, Callable[[str], bool]]:
     def check_for(kind: type) -> Callable[[str], bool]:
         def is_valid(text: str) -> bool:
-            if kind is not UUID and re.fullmatch(r"[+-]?\d*\.?\d*", text):
+            if kind is not UUID and re.fullmatch(r"[+-]?\d*+\.?\d*", text):
                 return False  # pydantic would read 20270301 as seconds since 1970
             try:
                 _adapter(kind).validate_python(text)

@@ -20,8 +20,8 @@ from agentbook.book.reading.outcome import summary, until
 from agentbook.book.runtime.core import Core
 from agentbook.book.runtime.front_end import KernelCell, Terminal, one_prompt_at_a_time
 from agentbook.book.waiting.waiting_reasons import for_this_book
-from agentbook.durable.journal.approval_requests import subject_of_approval
-from agentbook.durable.runs import storage
+from agentbook.durable.journal.approval_requests import approval_id, subject_of_approval
+from agentbook.durable.runs import answers, storage
 from agentbook.durable.runs.drivers import asked_by
 from agentbook.durable.runs.pending import waiting_in
 from agentbook.durable.runs.pending_items import ASKING, MAY_REPEAT, AnswerName, Waiting
@@ -144,6 +144,14 @@ async def _is_open(core: Core, item: Waiting) -> bool:
     return await _open_question(core, item.run, item.subject) is not None
 
 
+async def _stays_open(core: Core, item: Waiting) -> bool:
+    """Like `_is_open`, but wait for the check of an answer: if that is void, the prompt is still needed."""
+    if await _is_open(core, item):
+        return True
+    question = approval_id(item.subject) if item.kind == "approval" else item.subject
+    return await answers.turns_out_void(core.connection, item.run, question)
+
+
 async def _once_open(core: Core, run: str, subject: str) -> Waiting:
     while True:
         await asyncio.sleep(_POLL_SECONDS)
@@ -162,7 +170,9 @@ async def _prompt_while_open(
         front_end.show(_line(heading))
         prompt = asyncio.create_task(_prompt(core, item, front_end))
         try:
-            while not prompt.done() and not heard.is_set() and await _is_open(core, item):
+            while not prompt.done() and not heard.is_set() and await _stays_open(core, item):
+                await asyncio.wait([prompt], timeout=_POLL_SECONDS)
+            if not heard.is_set():  # if the answer is the prompt's own, its command may not have finished
                 await asyncio.wait([prompt], timeout=_POLL_SECONDS)
         finally:
             prompt.cancel()

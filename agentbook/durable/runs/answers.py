@@ -287,11 +287,8 @@ async def recorded_question(connection: Connection, run: str, question: str) -> 
     return (await storage.facts_asking(connection, snapshot, id_)).questions.get(id_)
 
 
-async def is_accepted(connection: Connection, sent: StoredInput, amended: str | None) -> bool:
+async def is_accepted(connection: Connection, sent: StoredInput) -> bool:
     """Wait briefly for the run's code to check an answer, if its type may refuse it.
-
-    Args:
-        amended: the `Amendment.field`, if the answer is one.
 
     Returns:
         False if no process has checked it yet. If one refuses it later, the question is listed again with the reason.
@@ -300,6 +297,9 @@ async def is_accepted(connection: Connection, sent: StoredInput, amended: str | 
         OperationRejected: the type has refused it.
     """
     id_ = sent.request_id.removeprefix(inputs.ANSWER)
+    value = await inputs.content_of(connection, sent)
+    if key_of_approval(id_) is not None and isinstance(value, bool):
+        return True
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(CHECK_SECONDS):
             while True:
@@ -311,7 +311,7 @@ async def is_accepted(connection: Connection, sent: StoredInput, amended: str | 
                     raise _invalid(sent.run, id_, f"{current.refusal}.")
                 if current is not None and current.order != sent.order:
                     raise _invalid(sent.run, id_, "its type has refused it.")
-                if asked is None or not _may_be_refused(asked, amended) or id_ in facts.answers:
+                if asked is None or not _may_be_refused(asked, value) or id_ in facts.answers:
                     return True
                 if snapshot.ended or snapshot.status == "halted":
                     return False
@@ -319,8 +319,23 @@ async def is_accepted(connection: Connection, sent: StoredInput, amended: str | 
     return False
 
 
-def _may_be_refused(asked: Question, amended: str | None) -> bool:
-    return asked.checked or amended == "arguments" or (amended == "value" and asked.returns is not None)
+def _may_be_refused(asked: Question, value: JsonValue) -> bool:
+    if key_of_approval(asked.id) is None:
+        return asked.checked
+    fields = list(value) if isinstance(value, dict) else []
+    return fields == ["arguments"] or (fields == ["value"] and asked.returns is not None)
+
+
+async def turns_out_void(connection: Connection, run: str, question: str) -> bool:
+    """Return whether the stored answer to a question is refused, after waiting as `is_accepted` does."""
+    sent = await inputs.find(connection, run, None, inputs.ANSWER + question)
+    if sent is None or sent.state == "closed":
+        return False
+    try:
+        await is_accepted(connection, sent)
+    except OperationRejected:
+        return True
+    return False
 
 
 def _not_asked(run: str, question: str, open_ids: list[str]) -> NotFound:

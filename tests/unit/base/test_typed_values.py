@@ -205,6 +205,7 @@ def test_any_spelling_gives_the_intended_value_or_a_refusal(kind, values):
         ("None", date | None, None),
         ("First", Literal["first", "second"], "first"),
         ("0.125", float, 0.125),
+        ("1.125", Literal[1.125, 2.5], 1.125),  # as a choice's button sends it
         ('{"rate": 1.125}', Any, {"rate": 1.125}),
         ("Receipt 7", Any, "Receipt 7"),
         ("12.50", Decimal, "12.50"),
@@ -244,6 +245,7 @@ def test_a_clear_spelling_is_accepted(text, kind, value):
         ('["03/01/2027"]', list[date], '0: "03/01/2027" is not a date, such as 2027-03-31.'),
         ("{" + '"\\' * 200_000, Any, "or put text in double quotes."),
         ("1" * 200_000 + "x", int, "Expected a whole number."),
+        ("2" * 200_000 + "x", date, "Expected a date, such as 2027-03-31."),
         ("[" * 100_000, Any, "or put text in double quotes."),
     ],
     ids=lambda each: str(each)[:20],

@@ -1,6 +1,7 @@
 """An answer that its type refuses is void, and its question stays open (reference/typed-values.md)."""
 
 import asyncio
+import threading
 from datetime import date, timedelta
 from decimal import Decimal
 from typing import Annotated
@@ -27,6 +28,7 @@ from agentbook import (
 from agentbook.book.commands import operations
 from agentbook.book.commands.options import TypedApproval, TypedOutcome
 from agentbook.book.run import execute
+from agentbook.book.waiting import prompts
 from agentbook.durable.runs import answers
 from agentbook.live_views.chat_actions import act
 
@@ -113,6 +115,49 @@ def test_an_answer_that_is_refused_later_opens_its_question_again(book, monkeypa
     assert held(run).cause == "The answer 3 was refused: socks come in pairs."
     run.answer("socks", 2)
     assert run.wait() == 2
+
+
+class Keyboard:
+    """A terminal at which a user types these lines."""
+
+    can_prompt = True
+
+    def __init__(self, *lines):
+        self.lines = list(lines)
+        self.shown = []
+
+    def show(self, text):
+        self.shown.append(text)
+
+    async def read_line(self, prompt):
+        return self.lines.pop(0)
+
+
+def test_a_prompt_stays_while_its_answer_is_checked(book, monkeypatch):
+    is_missed = threading.Event()
+    is_open = prompts._is_open
+
+    async def watched(core, item):
+        found = await is_open(core, item)
+        if not found:
+            is_missed.set()
+        return found
+
+    def slowly_even(number):
+        is_missed.wait(DEADLINE)  # until the prompt has seen its question as answered
+        return even(number)
+
+    @workflow()
+    async def slow_order(run, _):
+        return await run.ask("socks", "How many?", Annotated[int, AfterValidator(slowly_even)])
+
+    monkeypatch.setattr(prompts, "_is_open", watched)
+    run = book.start(slow_order)
+    keyboard = Keyboard("3", "3", "4")
+    book.core.service.call(prompts.ask_user, book.core, run.id, "socks", keyboard)
+    assert keyboard.lines == []
+    assert sum("socks come in pairs" in text for text in keyboard.shown) == 2
+    assert run.wait() == 4
 
 
 def test_a_refused_answer_does_not_outlast_the_timeout(new_book, clock):
